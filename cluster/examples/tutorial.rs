@@ -73,7 +73,7 @@ async fn a_reservation_expires() {
 
 #[test]
 fn a_seat_is_reserved_once_despite_faults() {
-    use funk_cluster::sim::{TestCluster, check};
+    use funk_cluster::sim::{TestCluster, check_for};
 
     let test = async |cluster: &TestCluster, _: &()| {
         let mut seats = Vec::new();
@@ -86,6 +86,8 @@ fn a_seat_is_reserved_once_despite_faults() {
         for seat in seats {
             assert_eq!(cluster.http().post(&seat, "bob").await.status(), 409);
         }
+        cluster.skip(Duration::from_secs(30)).await;
+        assert_eq!(cluster.http().post("/seats/0", "bob").await.status(), 201);
     };
-    check(0..5, || (), |_| app(), test);
+    check_for(Duration::from_secs(15), || (), |_| app(), test);
 }

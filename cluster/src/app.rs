@@ -56,6 +56,26 @@ impl App {
         self.entities(|entities| entities.kind(kind))
     }
 
+    /// Shares a value, such as a client or a mock, with all handlers. They get a clone by its type.
+    ///
+    /// ```
+    /// use funk_cluster::{App, BoxError, Job, Kind, key};
+    ///
+    /// #[derive(Clone)]
+    /// struct Bank;
+    /// # impl Bank { async fn charge(&self, id: String) -> Result<(), BoxError> { Ok(()) } }
+    ///
+    /// async fn pay(job: Job<u64>) -> Result<(), BoxError> {
+    ///     let bank: Bank = job.dependency();
+    ///     job.step("charge", |id| bank.charge(id)).await
+    /// }
+    ///
+    /// let app = App::new(key::path_segment(1), axum::Router::new()).dependency(Bank).kind(Kind::new("order").job("pay", pay));
+    /// ```
+    pub fn dependency<D: Clone + Send + Sync + 'static>(self, value: D) -> Self {
+        self.entities(|entities| entities.dependency(value))
+    }
+
     /// Changes the settings of the entities, such as their limits. `FUNK_STATE` overrides a store that is set here.
     pub fn entities(mut self, change: impl FnOnce(EntitiesBuilder) -> EntitiesBuilder) -> Self {
         self.entities = change(self.entities);
@@ -88,22 +108,26 @@ impl App {
         Ok(self)
     }
 
-    /// Returns what to add to the node before it starts, and what makes its HTTP service afterwards.
+    /// Returns what to add to the node before it starts, what makes its HTTP service afterwards, and its entities.
     pub(crate) fn into_parts(
         self,
     ) -> (
         impl FnOnce(Builder) -> Builder,
         impl FnOnce(&Cluster) -> Sharded,
+        Entities,
     ) {
         let entities = self.entities.build();
-        let installed = entities.clone();
+        let (installed, served) = (entities.clone(), entities.clone());
         (
             move |builder| (self.node)(installed.install(builder)),
             move |cluster: &Cluster| {
                 // Without `with_state`, axum builds a handler's route again for each request.
                 let routes: Router = (self.routes)(cluster.clone()).with_state(());
-                entities.behind((self.layer)(cluster.clone()), routes)
+                #[cfg(feature = "simulation")]
+                crate::sim::routes::declare(&routes);
+                served.behind((self.layer)(cluster.clone()), routes)
             },
+            entities,
         )
     }
 }

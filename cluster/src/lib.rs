@@ -29,6 +29,7 @@
 mod app;
 #[doc(hidden)]
 pub mod internal;
+mod marks;
 mod run;
 mod settings;
 #[cfg(feature = "simulation")]
@@ -43,5 +44,6 @@ pub use funk_config as config;
 pub use funk_http::{self as http, Shard, ShardLayer, key};
 pub use funk_quic as quic;
 pub use funk_state::*;
+pub use marks::{moment, sometimes};
 #[cfg(feature = "testing")]
 pub use testing::TestApp;

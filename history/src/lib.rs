@@ -16,3 +16,5 @@ pub mod models;
 #[doc(hidden)]
 pub mod panics;
 pub mod report;
+#[doc(hidden)]
+pub mod trace;

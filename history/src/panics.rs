@@ -11,6 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 /// Precedes the source location in the description of a panic.
 pub const LOCATION_PREFIX: &str = "\n  at ";
 
+/// The recorders that also see other threads.
+static WATCHERS: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
+
 thread_local! {
     static RECORDERS: RefCell<Vec<Weak<Shared>>> = const { RefCell::new(Vec::new()) };
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
@@ -29,6 +32,8 @@ struct State {
     allowed: Vec<String>,
     /// Later panics are often consequences of the first.
     first: Option<String>,
+    /// The panics of threads that have no recorder. They may belong to any test of the process.
+    unowned: Vec<String>,
 }
 
 impl fmt::Debug for Recorder {
@@ -60,6 +65,20 @@ impl Recorder {
         Self(shared)
     }
 
+    /// Also records panics on other threads: as its own if `running_node` claims them, and otherwise as [unowned](Self::take_unowned).
+    #[must_use]
+    pub fn on_all_threads(self) -> Self {
+        let mut watchers = WATCHERS.lock().unwrap_or_else(PoisonError::into_inner);
+        watchers.retain(|watcher| watcher.strong_count() > 0);
+        watchers.push(Arc::downgrade(&self.0));
+        self
+    }
+
+    /// Describes the panics since the last call that no recorder has claimed, and that are not allowed.
+    pub fn take_unowned(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.state().unowned)
+    }
+
     /// Ignores later panics whose message contains `text`.
     pub fn allow(&self, text: &str) {
         self.0.state().allowed.push(text.to_owned());
@@ -76,6 +95,12 @@ impl Recorder {
     }
 }
 
+impl State {
+    fn allows(&self, message: &str) -> bool {
+        self.allowed.iter().any(|text| message.contains(text))
+    }
+}
+
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -83,7 +108,7 @@ impl Shared {
 
     fn add(&self, node: &str, message: &str, location: &str) {
         let mut state = self.state();
-        if state.first.is_none() && !state.allowed.iter().any(|text| message.contains(text)) {
+        if state.first.is_none() && !state.allows(message) {
             state.first = Some(format!("a task of {node} panicked: {message}{location}"));
         }
     }
@@ -98,13 +123,33 @@ pub fn set_quiet(is_quiet: bool) {
 fn record(panic: &PanicHookInfo<'_>) -> bool {
     let message = panic.payload_as_str().unwrap_or("no message");
     let location = panic.location().map(|at| format!("{LOCATION_PREFIX}{at}"));
+    let location = location.unwrap_or_default();
     // The list is gone while the thread exits.
-    let recorders = RECORDERS.try_with(|recorders| recorders.borrow().clone());
+    let own = RECORDERS
+        .try_with(|recorders| recorders.borrow().clone())
+        .unwrap_or_default();
+    let is_foreign = own.is_empty();
+    let recorders = match is_foreign {
+        true => WATCHERS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone(),
+        false => own,
+    };
+    let recorders = Vec::from_iter(recorders.iter().filter_map(Weak::upgrade));
     let mut is_recorded = false;
-    for recorder in recorders.iter().flatten().filter_map(Weak::upgrade) {
+    for recorder in &recorders {
         if let Some(node) = (recorder.running_node)() {
-            recorder.add(&node, message, location.as_deref().unwrap_or_default());
+            recorder.add(&node, message, &location);
             is_recorded = true;
+        }
+    }
+    for recorder in recorders.iter().filter(|_| is_foreign && !is_recorded) {
+        let mut state = recorder.state();
+        if !state.allows(message) {
+            state
+                .unowned
+                .push(format!("a thread panicked: {message}{location}"));
         }
     }
     is_recorded

@@ -19,9 +19,12 @@ use funk::{Builder, Client, Cluster, Notice, StartError, Storage};
 use tokio::sync::mpsc;
 
 use crate::failure::{Failure, Result};
+use crate::faults::InForce;
 use crate::network::scramble;
-use crate::runner::note;
-use crate::simulation::{Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig};
+use crate::runner::{Topic, recording};
+use crate::simulation::{
+    Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig, as_killed,
+};
 
 /// Name of the cluster that all nodes belong to.
 const CLUSTER: &str = "simulated";
@@ -109,13 +112,14 @@ type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 /// ```
 pub struct SimCluster {
     simulation: Simulation,
-    seed: u64,
+    pub(crate) faults: InForce,
+    pub(crate) seed: u64,
     program: Rc<Program>,
     seeds: Seeds,
     nodes: BTreeMap<NodeId, Slot>,
     checks: Vec<Check>,
     /// What is to happen, by time; of equal times in the order of asking.
-    actions: BTreeMap<(Duration, u64), Action>,
+    pub(crate) actions: BTreeMap<(Duration, u64), Action>,
     asked: u64,
     /// Power cuts so far: each tears in its own way.
     cuts: u64,
@@ -184,6 +188,7 @@ impl SimCluster {
     ) -> Self {
         Self {
             simulation: Simulation::new(config),
+            faults: InForce::default(),
             seed: config.seed,
             program: Rc::new(Program {
                 describe: Box::new(describe),
@@ -356,6 +361,14 @@ impl SimCluster {
     /// If a check fails, a node does not start for another reason than its disk, or anything on a node or client panics. That
     /// includes panics that the library catches, unless they are [allowed](Self::allow_panics).
     pub fn step(&mut self) -> Result {
+        let stepped = self.step_and_check();
+        if let (Err(failure), Some(standalone)) = (&stepped, &mut self.faults.standalone) {
+            standalone.reason = Some(failure.reason.clone());
+        }
+        stepped
+    }
+
+    fn step_and_check(&mut self) -> Result {
         let now = self.elapsed();
         while let Some(entry) = self.actions.first_entry() {
             if entry.key().0 > now {
@@ -369,6 +382,7 @@ impl SimCluster {
             Ok(panic) => *panic,
             Err(error) => self.failure(format!("a node failed: {error}")),
         })?;
+        self.strike_aimed();
         let lost_power = |(name, slot): (&NodeId, &Slot)| slot.disk.is_off().then(|| name.clone());
         let without_power: Vec<NodeId> = self.nodes.iter().filter_map(lost_power).collect();
         without_power.iter().for_each(|name| self.crash(name));
@@ -502,6 +516,13 @@ impl SimCluster {
         }
     }
 
+    /// Makes each fsync of a node take so much longer than its options say.
+    pub(crate) fn slow_down_disk(&self, node: &NodeId, delay: Duration) {
+        if let Some(slot) = self.nodes.get(node) {
+            slot.disk.slow_down(slot.options.fsync + delay);
+        }
+    }
+
     /// Nothing of the node runs any more.
     fn halt(&mut self, node: &NodeId) {
         let Some(slot) = self.nodes.get(node) else {
@@ -512,7 +533,7 @@ impl SimCluster {
         }
         // Before the crash, so that the node's sockets go with it.
         let run = lock(&slot.run).take();
-        drop(run);
+        as_killed(|| drop(run));
         *lock(&slot.end) = None;
         self.simulation.crash(node);
     }
@@ -634,7 +655,7 @@ async fn live(
                 None => break,
             },
             notice = events.next() => match notice {
-                Some(Notice::Event(event)) => note(event),
+                Some(Notice::Event(event)) => recording::note_about(Topic::Cluster, event),
                 Some(Notice::Missed(_)) => {}
                 None => break,
             },

@@ -29,10 +29,14 @@ pub(crate) enum Kind {
     Split,
     StepDown,
     Leave,
+    Move,
+    SlowDisk,
+    FullDisk,
+    Clock,
 }
 
 /// The order is part of what a seed means.
-const KINDS: [(Kind, &str); 7] = [
+const KINDS: [(Kind, &str); 11] = [
     (Kind::PowerCut, "power-cut"),
     (Kind::Kill, "kill"),
     (Kind::Pause, "pause"),
@@ -40,7 +44,35 @@ const KINDS: [(Kind, &str); 7] = [
     (Kind::Split, "split"),
     (Kind::StepDown, "step-down"),
     (Kind::Leave, "leave"),
+    (Kind::Move, "move"),
+    (Kind::SlowDisk, "slow-disk"),
+    (Kind::FullDisk, "full-disk"),
+    (Kind::Clock, "clock"),
 ];
+/// [`Fault::draw`] chooses among the first so many.
+const DRAWN_KINDS: usize = 7;
+/// Entities stop trusting a clock that is 10 s off.
+const MAX_CLOCK_ERROR_MS: u64 = 9_900;
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        let named = KINDS.iter().find(|(kind, _)| *kind == self);
+        named.expect("every kind has a name").1
+    }
+
+    /// The word before its duration.
+    fn preposition(self) -> &'static str {
+        if self == Self::Clock { "by" } else { "for" }
+    }
+}
+
+/// What an aimed fault waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Target {
+    pub(crate) moment: String,
+    /// Counted from 1, over all nodes and keys.
+    pub(crate) visit: u32,
+}
 
 /// One fault, written as `kill n2 at 1200ms for 800ms`.
 ///
@@ -52,12 +84,20 @@ const KINDS: [(Kind, &str); 7] = [
 /// | `pause n1` | its process is suspended |
 /// | `isolate n1`, `split n1,n2` | these nodes cannot reach the others |
 /// | `step-down` | the leader steps down; it has no node and no `for` |
+/// | `move n1` | its shards move to the other nodes, and back afterwards |
+/// | `slow-disk n1` | each fsync takes 100 ms |
+/// | `full-disk n1` | its disk is nearly full, so entities cannot grow |
+/// | `clock n1 at 0ms by 7000ms` | its wall clock steps ahead; the others catch up when the faults end |
+///
+/// An aimed fault names a moment and its visit in place of a node and a time: `kill at after-action step order/pay/charge #2 for 80ms`.
+/// It can be a `kill`, `power-cut`, `pause` or `move`, and hits the node that reaches the moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
     pub(crate) kind: Kind,
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) at: Duration,
     pub(crate) duration: Duration,
+    pub(crate) target: Option<Target>,
 }
 
 impl Fault {
@@ -66,10 +106,9 @@ impl Fault {
         let name = names[random.below(names.len() as u64) as usize].clone();
         let short = random.span(SHORTEST, LONGEST);
         let long = random.span(SHORTEST, LONGEST_DOWN);
-        let (kind, _) = random.pick(&KINDS);
+        let (kind, _) = random.pick(&KINDS[..DRAWN_KINDS]);
         let (nodes, duration) = match kind {
             Kind::PowerCut | Kind::Kill | Kind::Leave => (vec![name], long),
-            Kind::Pause | Kind::Isolate => (vec![name], short),
             Kind::StepDown => (Vec::new(), Duration::ZERO),
             Kind::Split => {
                 let side = random.next();
@@ -79,12 +118,14 @@ impl Fault {
                     .filter(|(_, bit)| side >> bit & 1 == 1);
                 (there.map(|(name, _)| name.clone()).collect(), short)
             }
+            _ => (vec![name], short),
         };
         Self {
             kind,
             nodes,
             at,
             duration,
+            target: None,
         }
     }
 }
@@ -104,13 +145,19 @@ pub(crate) fn arrivals(seed: u64, begin: Duration, span: Duration) -> Vec<(Durat
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = KINDS.iter().find(|(kind, _)| *kind == self.kind);
-        let (_, kind) = named.expect("every kind has a name");
+        let (kind, preposition) = (self.kind.name(), self.kind.preposition());
         let (at, duration) = (self.at.as_millis(), self.duration.as_millis());
         let nodes: Vec<&str> = self.nodes.iter().map(NodeId::as_str).collect();
-        match self.kind {
-            Kind::StepDown => write!(f, "{kind} at {at}ms"),
-            _ => write!(f, "{kind} {} at {at}ms for {duration}ms", nodes.join(",")),
+        match &self.target {
+            Some(Target { moment, visit }) => {
+                write!(f, "{kind} at {moment} #{visit} for {duration}ms")
+            }
+            None if self.kind == Kind::StepDown => write!(f, "{kind} at {at}ms"),
+            None => write!(
+                f,
+                "{kind} {} at {at}ms {preposition} {duration}ms",
+                nodes.join(",")
+            ),
         }
     }
 }
@@ -125,11 +172,27 @@ impl FromStr for Fault {
             let words: Vec<&str> = text.split_whitespace().collect();
             let (name, rest) = words.split_first()?;
             let (kind, _) = *KINDS.iter().find(|(_, known)| known == name)?;
+            let can_aim = matches!(kind, Kind::Kill | Kind::PowerCut | Kind::Pause | Kind::Move);
+            let mut target = None;
             let (nodes, at, duration) = match (kind == Kind::StepDown, rest) {
                 (true, &["at", at]) => (Vec::new(), at, "0ms"),
-                (false, &[nodes, "at", at, "for", duration]) => {
+                (false, &[nodes, "at", at, word, duration]) if word == kind.preposition() => {
                     let nodes = nodes.split(',').map(|node| NodeId::new(node).ok());
                     (nodes.collect::<Option<_>>()?, at, duration)
+                }
+                (false, &["at", ref moment @ .., visit, "for", duration])
+                    if can_aim && !moment.is_empty() =>
+                {
+                    let visit = visit
+                        .strip_prefix('#')?
+                        .parse()
+                        .ok()
+                        .filter(|visit| *visit > 0)?;
+                    target = Some(Target {
+                        moment: moment.join(" "),
+                        visit,
+                    });
+                    (Vec::new(), "0ms", duration)
                 }
                 _ => return None,
             };
@@ -138,10 +201,11 @@ impl FromStr for Fault {
                 nodes,
                 at: time(at)?,
                 duration: time(duration)?,
+                target,
             })
         };
         parse()
-            .ok_or_else(|| format!("{text:?} is not a fault such as `kill n2 at 1200ms for 800ms`"))
+            .ok_or_else(|| format!("{text:?} is not a fault such as `kill n2 at 1200ms for 800ms` or `kill at moment paid #1 for 80ms`"))
     }
 }
 
@@ -178,6 +242,44 @@ impl Faults {
         };
         Self {
             list: faults.filter(has_effect).collect(),
+        }
+    }
+
+    /// Gives some seeds wrong clocks, a move of shards, and a slow or a full disk.
+    pub(crate) fn add_machine_faults(&mut self, seed: u64, nodes: &[NodeId], span: Duration) {
+        if span.is_zero() {
+            return;
+        }
+        let (mut random, half) = (Random::new(seed ^ 0xd15c), span.as_millis() as u64 / 2);
+        let mut add = |kind, node: &NodeId, at, duration| {
+            let [at, duration] = [at, duration].map(Duration::from_millis);
+            self.list.push(Fault {
+                kind,
+                nodes: vec![node.clone()],
+                at,
+                duration,
+                target: None,
+            });
+        };
+        if random.chance(0.6) {
+            for node in nodes {
+                add(Kind::Clock, node, 0, random.between(1, MAX_CLOCK_ERROR_MS));
+            }
+        }
+        for (kind, share, millis) in [
+            (Kind::Move, 0.4, 500),
+            (Kind::SlowDisk, 0.15, 1_000),
+            (Kind::FullDisk, 0.1, 2_000),
+        ] {
+            if random.chance(share) {
+                let node = &nodes[random.below(nodes.len() as u64) as usize];
+                add(
+                    kind,
+                    node,
+                    random.below(half),
+                    random.between(millis, 2 * millis),
+                );
+            }
         }
     }
 

@@ -1,12 +1,33 @@
 //! Random faults and the loss of a zone, for tests of users' services.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use funk::health::Effect;
 use funk::ids::NodeId;
 
 use crate::cluster::{Disk, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};
-use crate::runner::note;
+use crate::runner::{Standalone, note_fault, recording};
+
+const SLOW_FSYNC: Duration = Duration::from_millis(100);
+/// A full disk has this size and this free space. That is below the reserve of the entities, and enough for the log.
+const FULL_DISK_BYTES: usize = 1 << 30;
+const FULL_DISK_FREE_BYTES: usize = 12 << 20;
+/// How long the nodes may take to learn that a disk has room again.
+const FULL_DISK_RECOVERY: Duration = Duration::from_secs(3);
+
+/// What the faults so far have left to undo.
+#[derive(Default)]
+pub(crate) struct InForce {
+    /// When the last one ends.
+    until: Duration,
+    /// How far each wall clock is ahead.
+    clock_errors: BTreeMap<NodeId, Duration>,
+    /// The moves and the faults of disks.
+    lasting: Vec<(Kind, NodeId)>,
+    pub(crate) standalone: Option<Standalone>,
+}
 
 impl SimCluster {
     /// From now on lets faults happen at random for this span of simulated time, about one every 0.8 s: nodes lose their power,
@@ -14,6 +35,8 @@ impl SimCluster {
     /// At the end of the span all links are restored and all nodes are started that are down.
     ///
     /// The faults follow from `seed`. Take the seed of the simulation, or try many kinds of bad luck on one.
+    ///
+    /// If a step fails afterwards or the test panics, the faults and the last events of entities are printed when the cluster is dropped.
     ///
     /// ```
     /// use std::collections::BTreeMap;
@@ -88,22 +111,77 @@ impl SimCluster {
                 return Err(format!("`{fault}`: the faults end at {span:?}"));
             }
         }
-        for fault in faults.list.iter().cloned() {
+        let (aimed, timed): (Vec<_>, _) = faults
+            .list
+            .iter()
+            .cloned()
+            .partition(|fault| fault.target.is_some());
+        for fault in timed {
             self.at(self.elapsed() + fault.at, |sim| sim.strike(fault));
         }
         self.recover_after(span);
+        recording::with(|run| run.aim.planned.extend(aimed));
+        self.allow_aimed_faults(true);
         Ok(())
     }
 
     fn recover_after(&mut self, span: Duration) {
-        self.at(self.elapsed() + span, |sim| {
-            note("FAULTS END");
-            sim.simulation().heal_all();
-            for name in sim.all() {
-                sim.simulation().resume(&name);
-                sim.come_back(&name);
+        if let Some(standalone) = Standalone::begin(self.seed) {
+            self.faults.standalone = Some(standalone);
+            self.simulation().share_time();
+        }
+        self.at(self.elapsed() + span, Self::recover);
+    }
+
+    fn recover(&mut self) {
+        note_fault("FAULTS END");
+        self.allow_aimed_faults(false);
+        self.simulation().heal_all();
+        for name in self.all() {
+            self.simulation().resume(&name);
+            self.come_back(&name);
+        }
+        self.faults.until = self.elapsed();
+        for (kind, name) in std::mem::take(&mut self.faults.lasting) {
+            self.undo(kind, &name);
+            if kind == Kind::FullDisk {
+                self.faults.until = self.elapsed() + FULL_DISK_RECOVERY;
             }
-        });
+        }
+        // Only forwards, so that no timer is late afterwards.
+        let errors = std::mem::take(&mut self.faults.clock_errors);
+        if let Some(&largest) = errors.values().max() {
+            self.simulation().advance_wall_clocks(|host| {
+                largest - errors.get(host).copied().unwrap_or_default()
+            });
+        }
+    }
+
+    /// Ends the faults now, and cancels all that is [scheduled](Self::at).
+    #[doc(hidden)]
+    pub fn end_faults(&mut self) {
+        self.actions.clear();
+        self.recover();
+    }
+
+    /// Sets whether faults may be aimed at the moments that follow.
+    #[doc(hidden)]
+    pub fn allow_aimed_faults(&self, are_allowed: bool) {
+        recording::with(|run| run.aim.nodes = if are_allowed { self.all() } else { Vec::new() });
+    }
+
+    /// Whether a fault that has begun is still in force.
+    #[doc(hidden)]
+    pub fn has_faults(&self) -> bool {
+        self.elapsed() <= self.faults.until
+    }
+
+    /// Begins the faults whose moments have come in the last step.
+    pub(crate) fn strike_aimed(&mut self) {
+        let due = recording::with(|run| std::mem::take(&mut run.aim.due));
+        due.into_iter()
+            .flatten()
+            .for_each(|fault| self.strike(fault));
     }
 
     /// The running nodes whose tag `zone` has this value.
@@ -132,10 +210,15 @@ impl SimCluster {
 
     fn strike(&mut self, fault: Fault) {
         let end = self.elapsed() + fault.duration;
-        note(format_args!("FAULT {fault}"));
-        if !fault.duration.is_zero() {
+        match &fault.target {
+            Some(_) => note_fault(format_args!("FAULT {fault}, on {}", fault.nodes[0])),
+            None => note_fault(format_args!("FAULT {fault}")),
+        }
+        recording::with(|run| run.hit(&fault));
+        if !fault.duration.is_zero() && fault.kind != Kind::Clock {
+            self.faults.until = self.faults.until.max(end);
             let fault = fault.clone();
-            self.at(end, move |_| note(format_args!("END OF {fault}")));
+            self.at(end, move |_| note_fault(format_args!("END OF {fault}")));
         }
         let begin: fn(&mut Self, &NodeId) = match fault.kind {
             Kind::PowerCut => Self::crash,
@@ -144,6 +227,21 @@ impl SimCluster {
             Kind::Leave => |sim, name| {
                 sim.spawn(name, |cluster| async move { cluster.leave().await });
             },
+            Kind::Move => |sim, name| sim.refuse_shards(name, true),
+            Kind::SlowDisk => |sim, name| sim.slow_down_disk(name, SLOW_FSYNC),
+            Kind::FullDisk => |sim, name| {
+                let disk = sim.disk(name).expect("the node exists");
+                disk.resize(FULL_DISK_BYTES);
+                disk.leave_free(FULL_DISK_FREE_BYTES);
+            },
+            Kind::Clock => {
+                for name in fault.nodes {
+                    self.simulation()
+                        .advance_wall_clocks(|host| fault.duration * u32::from(*host == name));
+                    *self.faults.clock_errors.entry(name).or_default() += fault.duration;
+                }
+                return;
+            }
             Kind::Isolate | Kind::Split => {
                 return self.part(
                     &self.all(),
@@ -158,11 +256,29 @@ impl SimCluster {
         };
         for name in fault.nodes {
             begin(self, &name);
-            self.at(end, move |sim| match fault.kind {
-                Kind::Pause => sim.simulation().resume(&name),
-                _ => sim.come_back(&name),
-            });
+            if matches!(fault.kind, Kind::Move | Kind::SlowDisk | Kind::FullDisk) {
+                self.faults.lasting.push((fault.kind, name.clone()));
+            }
+            self.at(end, move |sim| sim.undo(fault.kind, &name));
         }
+    }
+
+    fn undo(&mut self, kind: Kind, name: &NodeId) {
+        match kind {
+            Kind::Pause => self.simulation().resume(name),
+            Kind::Move => self.refuse_shards(name, false),
+            Kind::SlowDisk => self.slow_down_disk(name, Duration::ZERO),
+            Kind::FullDisk => self.disk(name).expect("the node exists").mend(),
+            _ => self.come_back(name),
+        }
+    }
+
+    /// Unlike a drain, a condition needs no quorum to be lifted.
+    fn refuse_shards(&self, name: &NodeId, refuses: bool) {
+        let reason = refuses.then(|| "a simulated fault moves its shards".to_owned());
+        self.spawn(name, |node| async move {
+            node.set_condition("simulated-move", Effect::NoShards, reason);
+        });
     }
 
     /// Cuts all links between those that are on one side and the others, for a while.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use funk::internal::CallOutcome;
 use funk_history::linearizability::{Timed, Verdict, check};
@@ -17,7 +18,53 @@ const BUDGET: usize = 1_000_000;
 /// `O` is an operation of one of the [models](crate::models), or of one that you write. Each key is an object by itself. See
 /// [`SimCluster::random_faults`](crate::SimCluster::random_faults) for an example.
 #[derive(Clone, Debug)]
-pub struct History<O>(Arc<Mutex<BTreeMap<String, Vec<Timed<O>>>>>);
+pub struct History<O>(Arc<Mutex<BTreeMap<String, Calls<O>>>>);
+
+/// The calls of one key.
+#[derive(Debug)]
+struct Calls<O> {
+    ended: Vec<Timed<O>>,
+    /// When each call began that is in flight.
+    in_flight: Vec<u64>,
+}
+
+/// A call in flight. If it is dropped, as by a timeout or a crash of its caller, it may have taken effect.
+struct InFlight<'a, O, F: FnOnce(Option<&T>) -> O, T> {
+    history: &'a History<O>,
+    key: &'a str,
+    start: u64,
+    operation: Option<F>,
+    reply: PhantomData<fn(&T)>,
+}
+
+impl<O, F: FnOnce(Option<&T>) -> O, T> InFlight<'_, O, F, T> {
+    fn record(&mut self, reply: Option<&T>) {
+        if let Some(operation) = self.operation.take() {
+            let call = Timed {
+                start: self.start,
+                end: reply.map(|_| now()),
+                operation: operation(reply),
+            };
+            self.history
+                .change(self.key, |calls| calls.ended.push(call));
+        }
+    }
+}
+
+impl<O, F: FnOnce(Option<&T>) -> O, T> Drop for InFlight<'_, O, F, T> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.record(None);
+        }
+        self.history.change(self.key, |calls| {
+            let at = calls
+                .in_flight
+                .iter()
+                .position(|start| *start == self.start);
+            calls.in_flight.remove(at.expect("the call was added"));
+        });
+    }
+}
 
 impl<O> Default for History<O> {
     fn default() -> Self {
@@ -42,6 +89,8 @@ impl<E: CallOutcome> CallFailure for E {
 impl<O> History<O> {
     /// Awaits a call and records it. `operation` says what it was, with the reply if there is one. Only for code that is being
     /// simulated.
+    ///
+    /// If the future is dropped, the call is recorded as one that may have taken effect.
     pub async fn record<T, E: CallFailure>(
         &self,
         key: &str,
@@ -49,27 +98,37 @@ impl<O> History<O> {
         operation: impl FnOnce(Option<&T>) -> O,
     ) -> Result<T, E> {
         let start = now();
-        let result = call.await;
-        let (reply, end) = match &result {
-            Ok(reply) => (Some(reply), Some(now())),
-            Err(error) if error.may_have_taken_effect() => (None, None),
-            Err(_) => return result,
-        };
-        let operation = operation(reply);
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        calls.entry(key.to_owned()).or_default().push(Timed {
+        self.change(key, |calls| calls.in_flight.push(start));
+        let mut in_flight = InFlight {
+            history: self,
+            key,
             start,
-            end,
-            operation,
-        });
-        drop(calls);
+            operation: Some(operation),
+            reply: PhantomData,
+        };
+        let result = call.await;
+        match &result {
+            Err(error) if !error.may_have_taken_effect() => in_flight.operation = None,
+            result => in_flight.record(result.as_ref().ok()),
+        }
         result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Calls<O>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, key: &str, change: impl FnOnce(&mut Calls<O>)) {
+        let none = Calls {
+            ended: Vec::new(),
+            in_flight: Vec::new(),
+        };
+        change(self.lock().entry(key.to_owned()).or_insert(none));
     }
 
     /// Number of calls that were recorded.
     pub fn len(&self) -> usize {
-        let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        calls.values().map(Vec::len).sum()
+        self.lock().values().map(|calls| calls.ended.len()).sum()
     }
 
     /// Whether no call was recorded.
@@ -79,6 +138,9 @@ impl<O> History<O> {
 
     /// Checks all calls so far.
     ///
+    /// The operation of a call in flight is not known yet, and could explain any later reply for its key. Such replies are judged only by
+    /// a check after that call has ended or was dropped.
+    ///
     /// # Errors
     ///
     /// What is wrong: the key, how many of its calls can be explained, and the calls that cannot follow them.
@@ -86,9 +148,28 @@ impl<O> History<O> {
     where
         O: Debug,
     {
-        let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for (key, calls) in &*calls {
-            match check(model, calls, BUDGET) {
+        for (
+            key,
+            Calls {
+                ended: calls,
+                in_flight,
+            },
+        ) in &mut *self.lock()
+        {
+            let known_until = in_flight.first().copied().unwrap_or(u64::MAX);
+            calls.sort_by_key(|call| call.start >= known_until);
+            let known = calls.partition_point(|call| call.start < known_until);
+            let calls = &mut calls[..known];
+            let ends = Vec::from_iter(
+                calls
+                    .iter_mut()
+                    .map(|call| call.end.take_if(|end| *end >= known_until)),
+            );
+            let verdict = check(model, calls, BUDGET);
+            for (call, end) in calls.iter_mut().zip(ends) {
+                call.end = call.end.or(end);
+            }
+            match verdict {
                 Verdict::Linearizable => {}
                 Verdict::NotLinearizable(stuck) => {
                     let next: Vec<_> = stuck.next.iter().map(|at| &calls[*at].operation).collect();

@@ -1,10 +1,11 @@
 //! Nodes on simulated hosts, and what happens to them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,8 +18,9 @@ use funk_quic::QuicConfig;
 use crate::failure::Failure;
 use crate::network::{Names, Network, SimNetwork, scramble};
 use crate::quic::Identities;
-use crate::runner::{Watchdog, note, timeline};
+use crate::runner::{Topic, Watchdog, recording};
 use crate::runtimes::Runtimes;
+use crate::sentinel;
 use crate::transport::SimTransport;
 
 /// Port of every simulated node.
@@ -29,6 +31,37 @@ const TCP_CAPACITY: usize = 1_024;
 const UDP_CAPACITY: usize = 1_024;
 /// Turmoil wants an end; nobody simulates longer than this.
 pub(crate) const LONGEST_RUN: Duration = Duration::from_secs(1_000_000);
+
+/// Tokio's message when a program opens a socket, and what a report says instead.
+const NO_IO: &str = "A Tokio 1.x context was found, but IO is disabled. Call `enable_io` on the runtime builder to enable IO.";
+const NO_IO_ADVICE: &str = "the program has opened a real socket, which a simulation cannot repeat. Put that client behind a trait, and give the \
+                            simulated program a mock of it";
+const RUNTIME_ENDED: &str = "a task of `tokio::spawn` panicked, which ends its simulated node even if the panic is allowed; start it with \
+                             `Environment::current().spawn`";
+
+thread_local! {
+    static IS_KILLED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the calling code belongs to a node that has crashed or was killed.
+///
+/// A real crash runs no destructors, but the simulator must run them to free the node. A mock that a destructor may call, such as a
+/// lock service, should ignore that call if this is true.
+pub fn is_killed() -> bool {
+    IS_KILLED.get()
+}
+
+pub(crate) fn as_killed(drop_node: impl FnOnce()) {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            IS_KILLED.set(false);
+        }
+    }
+    IS_KILLED.set(true);
+    let _reset = Reset;
+    drop_node();
+}
 
 /// Configuration of a simulation.
 #[derive(Clone, PartialEq, Debug)]
@@ -200,6 +233,15 @@ impl fmt::Debug for Simulation {
     }
 }
 
+// The order in which the hosts drop their handlers differs between runs, so the timeline must not have it.
+impl Drop for Simulation {
+    fn drop(&mut self) {
+        for name in self.nodes.keys() {
+            recording::with(|run| run.forget(name.as_str()));
+        }
+    }
+}
+
 impl Simulation {
     /// Creates a network without nodes.
     pub fn new(config: &SimulationConfig) -> Self {
@@ -216,7 +258,7 @@ impl Simulation {
             .udp_capacity(UDP_CAPACITY)
             .build();
         let runtimes = Runtimes::default();
-        timeline::follow(Duration::ZERO, &runtimes);
+        recording::follow(Duration::ZERO, &runtimes);
         Self {
             sim,
             seed,
@@ -227,8 +269,8 @@ impl Simulation {
             wall_clocks: Arc::default(),
             cuts: BTreeSet::new(),
             runtimes: runtimes.clone(),
-            panics: Recorder::new(move || runtimes.running_node()),
-            watchdog: timeline::is_recording().then(|| Watchdog::new(format!("seed {seed}"))),
+            panics: Recorder::new(move || runtimes.running_node()).on_all_threads(),
+            watchdog: recording::is_recording().then(|| Watchdog::new(format!("seed {seed}"))),
         }
     }
 
@@ -255,9 +297,10 @@ impl Simulation {
         let identities = self.identities.clone();
         let wall_clocks = self.wall_clocks.clone();
         let runtimes = self.runtimes.clone();
-        let runs = std::cell::Cell::new(0);
+        let runs = Cell::new(0);
         let software = std::rc::Rc::new(software);
         self.sim.host(name.as_str(), move || {
+            sentinel::spawn();
             runs.set(runs.get() + 1);
             let (run, name, network) = (runs.get(), node.clone(), network.clone());
             let (software, slot) = (software.clone(), environment.clone());
@@ -265,7 +308,7 @@ impl Simulation {
             let runtimes = runtimes.clone();
             async move {
                 runtimes.register(&name);
-                note("starts");
+                recording::note_about(Topic::Cluster, "starts");
                 network.power_on(turmoil::lookup(name.as_str()));
                 let seed = scramble(seed ^ scramble(run));
                 let environment = Environment::simulated(seed, clock.rate, clock.offset);
@@ -300,13 +343,15 @@ impl Simulation {
     ///
     /// The error that a node's software returned, or a [`Failure`] if anything on a node panicked, even if the panic was caught.
     pub fn step(&mut self) -> turmoil::Result {
-        // A panic in a task of `tokio::spawn` ends its host's runtime, which then panics too.
-        let mut step = || catch_unwind(AssertUnwindSafe(|| self.sim.step()));
+        let mut step = || sentinel::guard(|| self.sim.step());
         let stepped = match &self.watchdog {
             Some(watchdog) => watchdog.watch(step),
             None => step(),
         };
-        timeline::follow(self.elapsed(), &self.runtimes);
+        self.share_time();
+        for panic in self.panics.take_unowned() {
+            recording::with(|run| run.unowned_panics.push(panic));
+        }
         for (name, node) in &self.nodes {
             let slot = node.environment.lock();
             let environment = slot.unwrap_or_else(PoisonError::into_inner);
@@ -314,12 +359,22 @@ impl Simulation {
                 self.panics.add(name.as_str(), &message);
             }
         }
-        if let Some(reason) = self.panics.take() {
-            let (seed, at) = (self.seed, self.elapsed());
-            return Err(Failure { seed, at, reason }.into());
-        }
-        let stepped = stepped.unwrap_or_else(|panic| resume_unwind(panic));
-        stepped.map(drop)
+        let reason = match (self.panics.take(), stepped) {
+            (Some(reason), _) => reason.replace(NO_IO, NO_IO_ADVICE),
+            (None, None) => RUNTIME_ENDED.to_owned(),
+            (None, Some(stepped)) => {
+                return stepped
+                    .unwrap_or_else(|panic| resume_unwind(panic))
+                    .map(drop);
+            }
+        };
+        let (seed, at) = (self.seed, self.elapsed());
+        Err(Failure { seed, at, reason }.into())
+    }
+
+    /// Gives the timeline the time and the names of the hosts.
+    pub(crate) fn share_time(&self) {
+        recording::follow(self.elapsed(), &self.runtimes);
     }
 
     /// Lets the run continue after panics whose message contains `text`. A task whose panic nothing catches never runs again.
@@ -388,7 +443,7 @@ impl Simulation {
             return;
         };
         node.is_up = false;
-        note(format_args!("{name} is down"));
+        recording::note_about(Topic::Cluster, format_args!("{name} is down"));
         self.network.power_off(self.sim.lookup(name.as_str()));
         self.unheard(name, |sim| sim.crash(name.as_str()));
     }
@@ -400,11 +455,12 @@ impl Simulation {
     fn unheard(&mut self, name: &NodeId, end: impl FnOnce(&mut turmoil::Sim<'static>)) {
         // A real crash runs no destructors, so their panics do not count.
         self.runtimes.remove(name);
+        recording::with(|run| run.forget(name.as_str()));
         let others = self.others(name);
         for other in &others {
             self.sim.partition(name.as_str(), other.as_str());
         }
-        end(&mut self.sim);
+        as_killed(|| end(&mut self.sim));
         for other in &others {
             self.apply_cuts(name, other);
         }
@@ -465,6 +521,18 @@ impl Simulation {
         wall.offset = offset;
         if let Some(environment) = self.environment(name) {
             wall.apply(&environment);
+        }
+    }
+
+    /// Steps the wall clock of each host forwards, by the span that `of` returns for it.
+    pub fn advance_wall_clocks(&self, of: impl Fn(&NodeId) -> Duration) {
+        for name in self.nodes.keys() {
+            let clocks = self.wall_clocks.lock();
+            let offset = clocks
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(name)
+                .map(|wall| wall.offset);
+            self.set_wall_offset(name, offset.unwrap_or_default() + of(name));
         }
     }
 

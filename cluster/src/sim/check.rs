@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk_sim::Faults;
-use funk_sim::runner::{Report, Runner};
+use funk_sim::runner::{Report, Runner, Summary, Trial};
 
-use super::run::{TestCluster, run};
+use super::TestCluster;
+use super::run::{Allowed, Subject, run};
 use crate::App;
 
 /// Runs `test` against three simulated nodes of an [`App`] for each seed, on all cores. Faults happen during its first five seconds.
@@ -20,7 +21,8 @@ use crate::App;
 ///
 /// # Panics
 ///
-/// With a [`Report`], if the test or anything on a node panics, or if a seed does not repeat.
+/// With a [`Report`], if the test or anything on a node panics, if a seed does not repeat, or if a timer, message, job or index
+/// still fails after the test.
 #[track_caller]
 pub fn check<M: 'static>(
     seeds: Range<u64>,
@@ -33,12 +35,29 @@ pub fn check<M: 'static>(
     }
 }
 
+/// Like [`check`], with as many seeds from 0 on as begin within this real time. It then prints a [`Summary`].
+///
+/// # Panics
+///
+/// As [`check`] does.
+#[track_caller]
+pub fn check_for<M: 'static>(
+    budget: Duration,
+    mock: impl Fn() -> M + Sync,
+    app: impl Fn(&M) -> App + Send + Sync + 'static,
+    test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
+) {
+    if let Err(report) = Check::with_budget(budget).run(mock, app, test) {
+        panic!("{report}");
+    }
+}
+
 /// [`check`] with options.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Check {
     runner: Runner,
-    allowed_panics: Vec<String>,
+    allowed: Allowed,
 }
 
 impl Check {
@@ -50,9 +69,21 @@ impl Check {
     #[track_caller]
     pub fn new(seeds: Range<u64>) -> Self {
         Self {
-            runner: Runner::new(seeds),
-            allowed_panics: Vec::new(),
+            runner: Runner::new(seeds).vary_machines(true),
+            allowed: Allowed::default(),
         }
+    }
+
+    /// Checks seeds for this real time, as [`check_for`] does.
+    ///
+    /// # Panics
+    ///
+    /// If a variable is invalid.
+    #[track_caller]
+    pub fn with_budget(budget: Duration) -> Self {
+        let mut check = Self::new(0..u64::MAX);
+        check.runner = check.runner.budget(budget);
+        check
     }
 
     /// Sets the number of nodes, which are named `n1`, `n2` and so on.
@@ -80,7 +111,31 @@ impl Check {
 
     /// Lets runs continue after panics whose message contains `text`.
     pub fn allow_panics(mut self, text: &str) -> Self {
-        self.allowed_panics.push(text.to_owned());
+        self.allowed.panics.push(text.to_owned());
+        self
+    }
+
+    /// Lets a timer, message, job or index keep failing after the test, if its name, kind, key or error contains `text`.
+    pub fn allow_failures(mut self, text: &str) -> Self {
+        self.allowed.failures.push(text.to_owned());
+        self
+    }
+
+    /// Accepts that two runs of a seed differ, as with a `HashMap` or a random id in a state. A failure may then not repeat.
+    pub fn allow_differences(mut self) -> Self {
+        self.runner = self.runner.allow_differences();
+        self
+    }
+
+    /// Sets whether seeds aim faults at the moments of handlers, beside the random ones: yes by default.
+    pub fn aim_faults(mut self, aims: bool) -> Self {
+        self.runner = self.runner.aim_faults(aims);
+        self
+    }
+
+    /// Sets whether some seeds have wrong clocks, and slow or full disks: yes by default.
+    pub fn vary_machines(mut self, varies: bool) -> Self {
+        self.runner = self.runner.vary_machines(varies);
         self
     }
 
@@ -95,16 +150,74 @@ impl Check {
         app: impl Fn(&M) -> App + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
     ) -> Result<(), Box<Report>> {
+        self.explore(mock, app, test).map(drop)
+    }
+
+    /// Like [`run`](Self::run), and returns what the seeds have covered.
+    ///
+    /// # Errors
+    ///
+    /// The report of the lowest seed that fails.
+    pub fn explore<M: 'static>(
+        &self,
+        mock: impl Fn() -> M + Sync,
+        app: impl Fn(&M) -> App + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
+    ) -> Result<Summary, Box<Report>> {
+        self.runner
+            .explore(&self.simulation(false, mock, move |mock, _| app(mock), test))
+    }
+
+    /// Runs the test during a rollout. All nodes start with `old`, and restart one at a time with `new` while faults happen.
+    ///
+    /// The cluster has [healed](TestCluster::heal) once all run `new`.
+    ///
+    /// # Errors
+    ///
+    /// The report of the lowest seed that fails.
+    pub fn run_rollout<M: 'static>(
+        &self,
+        mock: impl Fn() -> M + Sync,
+        old: impl Fn(&M) -> App + Send + Sync + 'static,
+        new: impl Fn(&M) -> App + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
+    ) -> Result<Summary, Box<Report>> {
+        let app = move |mock: &M, is_new| if is_new { new(mock) } else { old(mock) };
+        self.runner.explore(&self.simulation(true, mock, app, test))
+    }
+
+    /// Runs one seed once, without shrinking or a report.
+    #[doc(hidden)]
+    pub fn run_once<M: 'static>(
+        &self,
+        seed: u64,
+        mock: impl Fn() -> M + Sync,
+        app: impl Fn(&M) -> App + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
+    ) -> funk_sim::Result<u64> {
+        self.runner.run_once(
+            seed,
+            &self.simulation(false, mock, move |mock, _| app(mock), test),
+        )
+    }
+
+    fn simulation<M: 'static>(
+        &self,
+        has_rollout: bool,
+        mock: impl Fn() -> M + Sync,
+        app: impl Fn(&M, bool) -> App + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
+    ) -> impl Fn(&Trial) -> funk_sim::Result<u64> + Sync {
         let (app, test) = (Arc::new(app), Arc::new(test));
-        self.runner.run(|trial| {
+        move |trial| {
             let (app, test, mock) = (app.clone(), test.clone(), Rc::new(mock()));
             let shared = mock.clone();
-            run(
-                trial,
-                &self.allowed_panics,
-                move || app(&shared),
-                async move |cluster: &TestCluster| test(cluster, &mock).await,
-            )
-        })
+            let subject = Subject {
+                app: Box::new(move |is_new| app(&shared, is_new)),
+                has_rollout,
+                test: Box::new(|cluster| Box::pin(async move { test(&cluster, &mock).await })),
+            };
+            run(trial, &self.allowed, subject)
+        }
     }
 }

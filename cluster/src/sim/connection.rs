@@ -1,9 +1,8 @@
 //! Connections from the test to the nodes. A request reaches a node's service in memory, without HTTP's encoding.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -12,21 +11,24 @@ use funk::NodeId;
 use funk::runtime::Environment;
 use funk_http::Sharded;
 use funk_sim::Random;
-use futures_util::TryStreamExt;
+use http_body::Frame;
+use http_body_util::BodyExt;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 use tower::ServiceExt;
+
+use super::lock;
 
 /// The client polls for its response: the order in which a crash would wake its tasks differs between runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A server waits for a client that has not read so many parts.
 const MAX_UNREAD_PARTS: usize = 256;
 
-type Server = mpsc::UnboundedSender<(Request<Bytes>, mpsc::Sender<Part>)>;
+type Server = mpsc::UnboundedSender<(Request<Body>, mpsc::Sender<Part>)>;
 
-/// A response is one head, any data, and one end.
+/// A response is one head, any data and trailers, and one end.
 pub(super) enum Part {
     Head(Box<response::Parts>),
-    Data(Bytes),
+    Frame(Frame<Bytes>),
     End,
 }
 
@@ -36,6 +38,7 @@ pub(super) struct Balancer {
     /// A hash of all responses, to compare runs.
     pub(super) responses: DefaultHasher,
     pub(super) random: Random,
+    pub(super) may_have_full_disk: bool,
 }
 
 impl Balancer {
@@ -44,6 +47,7 @@ impl Balancer {
             servers: BTreeMap::new(),
             responses: DefaultHasher::new(),
             random: Random::new(!seed),
+            may_have_full_disk: true,
         }
     }
 
@@ -59,14 +63,14 @@ impl Balancer {
     }
 }
 
-async fn respond(service: Sharded, request: Request<Bytes>, client: mpsc::Sender<Part>) {
+async fn respond(service: Sharded, request: Request<Body>, client: mpsc::Sender<Part>) {
     let send = async {
-        let Ok(response) = service.oneshot(request.map(Body::from)).await;
+        let Ok(response) = service.oneshot(request).await;
         let (head, body) = response.into_parts();
         client.send(Part::Head(Box::new(head))).await.ok()?;
-        let mut body = Body::new(body).into_data_stream();
-        while let Some(bytes) = body.try_next().await.ok()? {
-            client.send(Part::Data(bytes)).await.ok()?;
+        let mut body = Body::new(body);
+        while let Some(frame) = body.frame().await {
+            client.send(Part::Frame(frame.ok()?)).await.ok()?;
         }
         client.send(Part::End).await.ok()
     };
@@ -81,7 +85,7 @@ async fn respond(service: Sharded, request: Request<Bytes>, client: mpsc::Sender
 /// The client's side of one request.
 pub(super) struct Connection {
     pub(super) node: NodeId,
-    balancer: Rc<RefCell<Balancer>>,
+    balancer: Arc<Mutex<Balancer>>,
     server: Server,
     in_flight: mpsc::Receiver<Part>,
     received: VecDeque<Part>,
@@ -89,10 +93,10 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Sends the request to a random node. Returns `None` if no node is up.
-    pub(super) fn open(balancer: &Rc<RefCell<Balancer>>, request: Request<Bytes>) -> Option<Self> {
+    pub(super) fn open(balancer: &Arc<Mutex<Balancer>>, request: Request<Body>) -> Option<Self> {
         let Balancer {
             servers, random, ..
-        } = &mut *balancer.borrow_mut();
+        } = &mut *lock(balancer);
         let chosen = random.below(servers.len() as u64) as usize;
         let (node, server) = servers.iter().nth(chosen)?;
         let (client, in_flight) = mpsc::channel(MAX_UNREAD_PARTS);
@@ -117,7 +121,7 @@ impl Connection {
     }
 
     fn receive(&mut self) -> Option<()> {
-        let mut balancer = self.balancer.borrow_mut();
+        let mut balancer = lock(&self.balancer);
         // What is still in flight is lost with its node.
         let server = balancer.servers.get(&self.node);
         server.filter(|server| server.same_channel(&self.server))?;
@@ -127,7 +131,9 @@ impl Connection {
                 Err(TryRecvError::Disconnected) if self.received.is_empty() => return None,
                 Err(_) => return Some(()),
             };
-            if let Part::Data(bytes) = &part {
+            if let Part::Frame(frame) = &part
+                && let Some(bytes) = frame.data_ref()
+            {
                 balancer.responses.write(bytes);
             }
             self.received.push_back(part);

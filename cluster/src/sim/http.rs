@@ -1,21 +1,21 @@
 //! An HTTP client of a simulated cluster.
 
-use std::cell::RefCell;
 use std::fmt;
 use std::hash::Hash;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderMap, Request, Response};
 use funk::runtime::Environment;
 use funk_http::EXECUTED;
 use funk_sim::CallFailure;
 use funk_sim::runner::note;
+use http_body::Frame;
 
-use super::EventSource;
 use super::connection::{Balancer, Connection, Part};
+use super::{EventSource, lock};
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -26,9 +26,13 @@ const MAX_TEXT_BYTES: usize = 64 << 20;
 ///
 /// It retries after a broken connection and after 502, 503 and 504, as the clients of the SDKs do: with a random backoff, and not
 /// before the seconds of `Retry-After` have passed. A request that may change something gets an `Idempotency-Key`, unless it has one.
+/// It also retries gRPC's `UNAVAILABLE`, and funk's own 507 while a simulated disk may be full.
+///
+/// It is a tower service, so it can be the channel of a generated gRPC client.
 #[derive(Clone)]
 pub struct HttpClient {
-    balancer: Rc<RefCell<Balancer>>,
+    balancer: Arc<Mutex<Balancer>>,
+    environment: Environment,
     timeout: Duration,
 }
 
@@ -62,9 +66,10 @@ impl CallFailure for HttpError {
 }
 
 impl HttpClient {
-    pub(super) fn new(balancer: Rc<RefCell<Balancer>>) -> Self {
+    pub(super) fn new(balancer: Arc<Mutex<Balancer>>, environment: Environment) -> Self {
         Self {
             balancer,
+            environment,
             timeout: DEFAULT_TIMEOUT,
         }
     }
@@ -91,7 +96,7 @@ impl HttpClient {
         response.unwrap_or_else(|error| panic!("POST {path}: {error}"))
     }
 
-    /// Sends any request, and reads the response as text. A [`History`](funk_sim::History) can record this call.
+    /// Sends any request, and reads the response as text. Its trailers are added to its headers. A [`History`](funk_sim::History) can record this call.
     ///
     /// # Errors
     ///
@@ -104,7 +109,7 @@ impl HttpClient {
         &self,
         request: Request<impl Into<Bytes>>,
     ) -> Result<Response<String>, HttpError> {
-        self.retry(request.map(Into::into), BodyStream::text).await
+        self.retry(request.map(Into::into), read_text).await
     }
 
     /// Sends any request, and returns once its response begins. Nothing is retried after that.
@@ -116,7 +121,6 @@ impl HttpClient {
         &self,
         request: Request<impl Into<Bytes>>,
     ) -> Result<Response<BodyStream>, HttpError> {
-        let unread = async |body| Some(body);
         self.retry(request.map(Into::into), unread).await
     }
 
@@ -125,32 +129,53 @@ impl HttpClient {
         EventSource::new(self.clone(), path)
     }
 
+    /// For a body that can be read only once.
+    pub(super) async fn stream_once(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<BodyStream>, HttpError> {
+        let attempt = self.environment.timeout(self.timeout, self.open(request));
+        attempt
+            .await
+            .unwrap_or(Err(Failed::IN_DOUBT))
+            .map_err(|failed| HttpError {
+                may_be_executed: failed.may_be_executed,
+                reason: "a request with a streamed body got no response, and cannot be retried",
+            })
+    }
+
     /// `read` returns `None` if the connection breaks.
-    async fn retry<T>(
+    async fn retry<T, F: Future<Output = Option<Response<T>>>>(
         &self,
         mut request: Request<Bytes>,
-        read: impl AsyncFn(BodyStream) -> Option<T>,
+        read: fn(Response<BodyStream>) -> F,
     ) -> Result<Response<T>, HttpError> {
         if !request.method().is_safe() {
-            let key = self.balancer.borrow_mut().random.next();
+            let key = lock(&self.balancer).random.next();
             request
                 .headers_mut()
                 .entry("idempotency-key")
                 .or_insert(key.into());
         }
-        let environment = Environment::current();
+        let environment = &self.environment;
         let deadline = environment.now() + self.timeout;
         let (mut backoff, mut may_be_executed) = (FIRST_BACKOFF, false);
         while environment.now() < deadline {
             let remaining = deadline.since(environment.now());
-            let attempt = environment.timeout(remaining, self.attempt(&request, &read));
+            let attempt = environment.timeout(remaining, async {
+                let response = self.open(request.clone().map(Body::from)).await?;
+                if self.is_retried(&response) {
+                    return Err(Failed::from_headers(response.headers()));
+                }
+                read(response).await.ok_or(Failed::IN_DOUBT)
+            });
             let failed = match attempt.await.unwrap_or(Err(Failed::IN_DOUBT)) {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
             may_be_executed |= failed.may_be_executed;
             let least = failed.retry_after.max(backoff / 2);
-            let delay = self.balancer.borrow_mut().random.span(least, least * 2);
+            let delay = lock(&self.balancer).random.span(least, least * 2);
             environment
                 .sleep(delay.min(deadline.since(environment.now())))
                 .await;
@@ -162,13 +187,24 @@ impl HttpClient {
         })
     }
 
-    async fn attempt<T>(
-        &self,
-        request: &Request<Bytes>,
-        read: &impl AsyncFn(BodyStream) -> Option<T>,
-    ) -> Result<Response<T>, Failed> {
-        let (method, uri) = (request.method(), request.uri());
-        let Some(mut connection) = Connection::open(&self.balancer, request.clone()) else {
+    fn is_retried(&self, response: &Response<BodyStream>) -> bool {
+        let headers = response.headers();
+        let grpc = headers
+            .get("grpc-status")
+            .and_then(|status| status.to_str().ok());
+        let is_from_funk = headers.contains_key(EXECUTED);
+        match (response.status().as_u16(), grpc) {
+            (502..=504, _) | (_, Some("14")) => true,
+            // `UNKNOWN` and `DEADLINE_EXCEEDED` stand for 502 and 504.
+            (_, Some("2" | "4")) => is_from_funk,
+            (507, _) | (_, Some("8")) => is_from_funk && lock(&self.balancer).may_have_full_disk,
+            _ => false,
+        }
+    }
+
+    async fn open(&self, request: Request<Body>) -> Result<Response<BodyStream>, Failed> {
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let Some(mut connection) = Connection::open(&self.balancer, request) else {
             note(format_args!("{method} {uri}: no node is up"));
             return Err(Failed::NOT_SENT);
         };
@@ -181,12 +217,8 @@ impl HttpClient {
             return Err(Failed::IN_DOUBT);
         };
         note(format_args!("{method} {uri}: {} from {node}", head.status));
-        if matches!(head.status.as_u16(), 502..=504) {
-            return Err(Failed::from_headers(&head.headers));
-        }
-        head.status.hash(&mut self.balancer.borrow_mut().responses);
-        let body = read(BodyStream(Some(connection))).await;
-        Ok(Response::from_parts(*head, body.ok_or(Failed::IN_DOUBT)?))
+        head.status.hash(&mut lock(&self.balancer).responses);
+        Ok(Response::from_parts(*head, BodyStream(Some(connection))))
     }
 }
 
@@ -232,11 +264,15 @@ impl BodyStream {
     ///
     /// If the connection has broken, because its node has stopped or the body has failed.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
+        Ok(self.frame().await?.and_then(|frame| frame.into_data().ok()))
+    }
+
+    pub(super) async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, HttpError> {
         let Some(connection) = &mut self.0 else {
             return Ok(None);
         };
         match connection.next().await {
-            Some(Part::Data(bytes)) => Ok(Some(bytes)),
+            Some(Part::Frame(frame)) => Ok(Some(frame)),
             Some(Part::End) => {
                 self.0 = None;
                 Ok(None)
@@ -250,16 +286,28 @@ impl BodyStream {
             }
         }
     }
+}
 
-    async fn text(mut self) -> Option<String> {
-        let mut text = Vec::new();
-        while let Some(chunk) = self.chunk().await.ok()? {
-            text.extend_from_slice(&chunk);
-            assert!(
-                text.len() <= MAX_TEXT_BYTES,
-                "the body exceeds {MAX_TEXT_BYTES} bytes: use `stream`"
-            );
+async fn unread(response: Response<BodyStream>) -> Option<Response<BodyStream>> {
+    Some(response)
+}
+
+async fn read_text(response: Response<BodyStream>) -> Option<Response<String>> {
+    let ((mut head, mut body), mut text) = (response.into_parts(), Vec::new());
+    while let Some(frame) = body.frame().await.ok()? {
+        match frame.into_data() {
+            Ok(chunk) => text.extend_from_slice(&chunk),
+            Err(frame) => head
+                .headers
+                .extend(frame.into_trailers().unwrap_or_default()),
         }
-        Some(String::from_utf8_lossy(&text).into_owned())
+        assert!(
+            text.len() <= MAX_TEXT_BYTES,
+            "the body exceeds {MAX_TEXT_BYTES} bytes: use `stream`"
+        );
     }
+    Some(Response::from_parts(
+        head,
+        String::from_utf8_lossy(&text).into_owned(),
+    ))
 }

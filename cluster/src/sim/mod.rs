@@ -6,12 +6,28 @@
 mod check;
 mod connection;
 mod events;
+mod failing_work;
 mod http;
+mod rollout;
+pub(crate) mod routes;
 mod run;
+mod service;
+mod test_cluster;
 
-pub use check::{Check, check};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+pub use check::{Check, check, check_for};
 pub use events::{EventSource, ServerEvent};
-pub use funk_sim::runner::Report;
+pub use funk_sim::runner::{Report, Summary};
 pub use funk_sim::*;
 pub use http::{BodyStream, HttpClient, HttpError};
-pub use run::TestCluster;
+pub use test_cluster::TestCluster;
+
+/// One step of the simulation. Long steps make simulated time cheap.
+const TICK: Duration = Duration::from_millis(5);
+
+/// A run has one thread. Its locks only make the clients `Send`.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,12 +1,16 @@
 //! The facade as its users see it, and the tests that the README and the tutorial show.
 #![allow(clippy::disallowed_methods, reason = "the tests watch from outside")]
 
+mod aimed_faults;
 mod handlers;
 mod overload;
 mod panics;
 mod planted_bugs;
 mod process;
+mod reports;
+mod simulated_time;
 mod simulation;
+mod verdicts;
 // With `test = true` in the manifest, cargo would no longer build the programs.
 #[path = "../../examples/shop.rs"]
 #[allow(dead_code, reason = "its `main`")]

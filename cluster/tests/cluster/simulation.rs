@@ -257,3 +257,77 @@ fn a_history_records_calls_of_entities() {
     })
     .unwrap();
 }
+
+#[test]
+fn a_history_allows_for_a_call_that_is_in_flight_or_was_dropped() {
+    run("", async |cluster, _| {
+        let history = History::default();
+        let post = || cluster.client().ask("a", Post);
+        let increment = |number: Option<&u64>| Increment(number.copied());
+        let unanswered = async { post().await.and(std::future::pending().await) };
+        let mut unanswered = Box::pin(history.record("a", unanswered, increment));
+        tokio::time::timeout(LATENCY * 5, &mut unanswered)
+            .await
+            .unwrap_err();
+        assert_eq!(history.record("a", post(), increment).await.unwrap(), 2);
+        history.check(&Counter).unwrap();
+        drop(unanswered);
+        history.check(&Counter).unwrap();
+        // A call that was never recorded explains nothing.
+        post().await.unwrap();
+        history.record("a", post(), increment).await.unwrap();
+        history.check(&Counter).unwrap_err();
+    })
+    .unwrap();
+}
+
+#[test]
+fn the_client_is_a_service_that_keeps_trailers_and_retries_unavailable() {
+    use http_body_util::BodyExt;
+    use tower::ServiceExt;
+
+    let app = |calls: &Arc<AtomicU64>| {
+        let calls = calls.clone();
+        let echo = async move |body: Body| {
+            let status =
+                |code: u16| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.into())]);
+            match calls.fetch_add(1, Ordering::Relaxed) {
+                0 => (status(14), Body::empty()),
+                _ => (
+                    HeaderMap::new(),
+                    Body::new(body.with_trailers(std::future::ready(Some(Ok(status(0)))))),
+                ),
+            }
+        };
+        App::new(
+            key::path_segment(0),
+            Router::new().route("/{key}", post(echo)),
+        )
+    };
+    let outcome = crate::verdicts::calm().run(Arc::default, app, async |cluster, _| {
+        let slow = stream::iter(["a", "b"]).then(|part| {
+            futures_util::FutureExt::map(tokio::time::sleep(LATENCY), move |()| {
+                Ok::<_, BoxError>(part)
+            })
+        });
+        for body in [Body::from("ab"), Body::from_stream(slow)] {
+            let call = cluster
+                .http()
+                .clone()
+                .oneshot(Request::post("/k").body(body).unwrap());
+            let body = tokio::spawn(call)
+                .await
+                .unwrap()
+                .unwrap()
+                .collect()
+                .await
+                .unwrap();
+            assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
+            assert_eq!(body.to_bytes(), "ab");
+        }
+        let http = cluster.http().clone();
+        let response = tokio::spawn(async move { http.post("/k", "ab").await });
+        assert_eq!(response.await.unwrap().headers()["grpc-status"], "0");
+    });
+    outcome.unwrap();
+}

@@ -105,6 +105,11 @@ impl EntityClient {
         Ask(envelope, PhantomData)
     }
 
+    /// Like [`ask`](Self::ask), with a borrowed key.
+    pub fn ask_ref<M: Message>(&self, key: impl AsRef<[u8]>, message: M) -> Ask<M> {
+        self.ask(Bytes::copy_from_slice(key.as_ref()), message)
+    }
+
     /// Sends a request, and repeats it while its outcome is unknown. The library's own retries would hide that an attempt may have been
     /// committed, and a later error would then wrongly claim that nothing was.
     pub(crate) async fn send(

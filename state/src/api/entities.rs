@@ -1,5 +1,6 @@
 //! [`Entities`]: the kinds and the store of one node.
 
+use std::any::TypeId;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +99,16 @@ impl EntitiesBuilder {
     /// If its name, its type, or the name of one of its messages is already registered.
     pub fn kind<T: EntityState>(mut self, kind: Kind<T>) -> Self {
         self.kinds.add(kind);
+        self
+    }
+
+    /// Shares a value, such as a client or a mock, with all handlers. It replaces an earlier one of the same type.
+    ///
+    /// A handler gets a clone by its type, from [`Entity::dependency`](crate::Entity::dependency) or [`Job::dependency`](crate::Job::dependency).
+    pub fn dependency<D: Clone + Send + Sync + 'static>(mut self, value: D) -> Self {
+        self.kinds
+            .dependencies
+            .insert(TypeId::of::<D>(), Box::new(value));
         self
     }
 

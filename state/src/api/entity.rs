@@ -95,6 +95,16 @@ impl<T: EntityState> Entity<T> {
         &self.execution.request.key
     }
 
+    /// The value of this type that the program has [shared](crate::EntitiesBuilder::dependency) with its handlers.
+    ///
+    /// # Panics
+    ///
+    /// If there is none.
+    #[track_caller]
+    pub fn dependency<D: Clone + 'static>(&self) -> D {
+        self.execution.shell.kinds.dependency()
+    }
+
     /// Whether the entity has a state: it was changed before or by this handler, and not deleted since.
     pub fn exists(&self) -> bool {
         self.is_state_changed || self.draft.content.state.is_some()
@@ -208,6 +218,11 @@ impl<T: EntityState> Entity<T> {
         // The call may be awaited in another task, which does not know the transaction.
         self.execution.mark_call();
         EntityClient::of_shell(&self.execution.shell).ask(key, message)
+    }
+
+    /// Like [`ask`](Self::ask), with a borrowed key.
+    pub fn ask_ref<M: Message>(&self, key: impl AsRef<[u8]>, message: M) -> Ask<M> {
+        self.ask(Bytes::copy_from_slice(key.as_ref()), message)
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 use funk::typed::Message;
+use funk_history::trace::{self, Source};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -328,6 +329,30 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
+    /// Its handlers, so that a simulation can report those that never ran.
+    fn declared(&self) -> Vec<trace::Handler> {
+        let messages = self
+            .handlers
+            .iter()
+            .map(|(name, _)| (Source::Message, *name));
+        let jobs = self
+            .jobs
+            .named
+            .keys()
+            .map(|name| (Source::Job, name.as_str()));
+        let general = [
+            self.fire.is_some().then_some((Source::Timer, "")),
+            self.jobs.others.is_some().then_some((Source::Job, "")),
+            self.jobs
+                .failed
+                .is_some()
+                .then_some((Source::FailedJob, "")),
+        ];
+        let all = messages.chain(jobs).chain(general.into_iter().flatten());
+        all.map(|(source, name)| trace::Handler::new(source, &self.schema.name, name))
+            .collect()
+    }
+
     fn handle<A: Argument, M: Message, F>(
         mut self,
         handler: impl Fn(A, M) -> F + Send + Sync + 'static,
@@ -464,6 +489,7 @@ where
 
 impl Registry {
     pub(crate) fn add<T: EntityState + Any>(&mut self, kind: Kind<T>) {
+        trace::declare(|| kind.declared());
         let (name, schema) = (kind.schema.name.clone(), Arc::new(kind.schema));
         let is_new = self
             .schemas

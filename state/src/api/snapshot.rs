@@ -82,6 +82,16 @@ impl<T: EntityState> Snapshot<T> {
         &self.key
     }
 
+    /// A shared value, as from [`Entity::dependency`](crate::Entity::dependency).
+    ///
+    /// # Panics
+    ///
+    /// If there is none of this type.
+    #[track_caller]
+    pub fn dependency<D: Clone + 'static>(&self) -> D {
+        self.shell.kinds.dependency()
+    }
+
     /// Whether the entity has a state.
     pub fn exists(&self) -> bool {
         self.content.state.is_some()

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use funk::OwnedShard;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
+use funk_history::trace::{Handler, Source, Stage, Trace};
 use funk_http::internal::identity::{
     Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
 };
@@ -198,8 +199,15 @@ async fn serve(
         .remove(CALL)
         .as_ref()
         .and_then(read_call);
-    let Some(shard) = request.extensions().get::<Shard>().cloned() else {
-        return start(application, request).await;
+    let shard = request.extensions().get::<Shard>().cloned();
+    let trace = Trace::begin(|| {
+        let name = format!("{} {}", request.method(), request.uri().path());
+        Handler::new(Source::Route, "", name).on(shard.as_ref().map_or(&[], |shard| shard.key()), 1)
+    });
+    let Some(shard) = shard else {
+        let response = start(application, request).await?;
+        trace.note(|| Stage::Ended(format!("ends with {}", response.status())));
+        return Ok(response);
     };
     let (mut parts, body) = request.into_parts();
     let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
@@ -235,7 +243,7 @@ async fn serve(
         duty: None,
     };
     let mut body = body.map_err(Some);
-    let outcome = shell.execute(request, move || {
+    let outcome = shell.execute(request, &trace, move || {
         // A streamed body can be read only once.
         let body = match &mut body {
             Ok(buffered) => buffered.clone().into(),
@@ -291,6 +299,13 @@ impl Reply for Responded<'_> {
 
     fn record(&self) -> Option<Bytes> {
         record(&self.response, self.caller)
+    }
+
+    fn failure(&self) -> String {
+        match self.response.headers().get("grpc-status") {
+            Some(status) => format!("the gRPC status {status:?}"),
+            None => self.response.status().to_string(),
+        }
     }
 }
 

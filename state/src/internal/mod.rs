@@ -1,4 +1,4 @@
-//! What `funk-proxy` and the fuzzer need beyond the public API. Not covered by semantic versioning.
+//! What `funk-proxy`, the simulator and the fuzzer need beyond the public API. Not covered by semantic versioning.
 //!
 //! `Entities::serve_logs` and `Store::control` are hidden too, and defined beside the private code that they use.
 
@@ -7,3 +7,4 @@ pub mod blob;
 pub mod fuzzing;
 #[cfg(feature = "http")]
 pub mod rerun;
+pub mod time;

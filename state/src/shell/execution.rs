@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk_history::trace::{Stage, Trace};
 use futures_util::FutureExt;
 
 use super::Shell;
@@ -75,6 +76,8 @@ pub(crate) trait Reply {
     fn is_success(&self) -> bool;
     /// The bytes for the receipt, unless the reply is streamed.
     fn record(&self) -> Option<Bytes>;
+    /// Describes a failure in a simulation's timeline.
+    fn failure(&self) -> String;
 }
 
 /// The encoded reply of a handler. A timer or a durable message has no reply, but a reason if it fails.
@@ -102,6 +105,15 @@ impl Reply for Returned {
         let (Self::Success(reply) | Self::Failure(reply)) = self;
         Some(reply.clone())
     }
+
+    /// The reply to a call is binary, but its texts can be read.
+    fn failure(&self) -> String {
+        let (Self::Success(reply) | Self::Failure(reply)) = self;
+        String::from_utf8_lossy(reply)
+            .replace(char::is_control, " ")
+            .trim()
+            .to_owned()
+    }
 }
 
 /// Encodes a handler's state into its draft. Called only if that is to be stored.
@@ -114,6 +126,7 @@ pub(crate) struct Execution {
     state: Mutex<State>,
     /// Whether the handler has asked another entity.
     has_called: AtomicBool,
+    trace: Trace,
 }
 
 #[derive(Default)]
@@ -139,6 +152,7 @@ impl Shell {
     pub(crate) async fn execute<R: Reply, F>(
         self: &Arc<Self>,
         mut request: Request,
+        trace: &Trace,
         mut start: impl FnMut() -> Option<F>,
     ) -> Result<Outcome<R>, Error>
     where
@@ -151,6 +165,7 @@ impl Shell {
                 request,
                 state: Mutex::default(),
                 has_called: AtomicBool::new(false),
+                trace: trace.clone(),
             }));
             let handled = AssertUnwindSafe(CURRENT.scope(running.0.clone(), handler))
                 .catch_unwind()
@@ -158,7 +173,18 @@ impl Shell {
                 .unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, "the handler panicked")));
             has_called |= running.0.has_called.load(Relaxed);
             match running.finish(handled, is_in_doubt).await {
-                Ok(outcome) => return Ok(outcome),
+                Ok(outcome) => {
+                    trace.note(|| match &outcome {
+                        Outcome::New(reply) if reply.is_success() => {
+                            Stage::Ended("ends".to_owned())
+                        }
+                        Outcome::New(reply) => Stage::Failed(reply.failure()),
+                        Outcome::Replayed(_) => {
+                            Stage::Ended("gets the reply of an earlier attempt".to_owned())
+                        }
+                    });
+                    return Ok(outcome);
+                }
                 Err(Abort::Rejected(error)) => {
                     failure = Some(error);
                     break;
@@ -174,6 +200,7 @@ impl Shell {
         if has_called {
             error.context = Context::AfterCall;
         }
+        trace.note(|| Stage::Failed(error.to_string()));
         Err(error)
     }
 
@@ -230,6 +257,12 @@ impl Running {
         if handled.as_ref().is_err_and(Error::is_retryable) {
             locks.entity.held.check()?;
         }
+        let is_change = state.encode.is_some() && handled.as_ref().is_ok_and(Reply::is_success);
+        let is_message = matches!(self.0.request.duty.as_deref(), Some(Duty::Message(..)));
+        // A handler that changes nothing may still have had an effect outside.
+        if is_change || is_message || locks.idempotency_key.is_some() {
+            self.0.trace.reach(|| Stage::Returned).await;
+        }
         let mut commit = Commit::default();
         let handled = handled.and_then(|reply| {
             commit = self.0.effects(state, &mut locks, &reply)?;
@@ -240,6 +273,10 @@ impl Running {
             .entity
             .try_commit(&self.0.shell.records, commit)
             .await?;
+        // The commit of a message is only queued by now.
+        if is_change && handled.is_ok() && !is_message {
+            self.0.trace.reach(|| Stage::Committed).await;
+        }
         Ok(Outcome::New(handled?))
     }
 }
@@ -421,6 +458,7 @@ impl Execution {
                 if let Some(failed) = request.timer.as_ref().filter(|_| !is_success) {
                     failed.put_back(&mut draft.content);
                 }
+                self.trace.note(|| Stage::Writes(draft.describe()));
                 locks.entity.take_back(draft);
                 needs_receipt = true;
             }

@@ -19,7 +19,12 @@ mod shards;
 pub(crate) mod transaction;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
+use funk::ShardId;
+
+use crate::engine::schedule::Input;
 use custody::Custody;
 use declarations::Declarations;
 use gateway::Gateway;
@@ -40,4 +45,26 @@ pub(crate) struct Shell {
     pub(crate) records: Arc<Records>,
     pub(crate) declarations: Arc<Declarations>,
     pub(crate) kinds: Arc<Registry>,
+}
+
+impl Shell {
+    /// Follows a simulation that has advanced all wall clocks.
+    pub(crate) fn set_skipped(&self, skipped: Duration) {
+        self.node.clock().set_skipped_ms(skipped.as_millis() as i64);
+        self.shards.schedule(Input::DueAt(0));
+    }
+
+    /// What a simulation must not skip. `None` while the store is unavailable.
+    pub(crate) async fn due_in_all_shards(
+        &self,
+        until: Duration,
+    ) -> Option<Vec<(u64, ShardId, Bytes)>> {
+        let shards = self.node.cluster().ok()?.shard_map().shards();
+        let shards = Vec::from_iter((0..shards).map(ShardId));
+        self.gateway
+            .store
+            .due(&shards, until.as_millis() as u64, i32::MAX as usize)
+            .await
+            .ok()
+    }
 }

@@ -1,6 +1,6 @@
 //! The kinds and handlers of a program, without their types.
 
-use std::any::{Any, TypeId};
+use std::any::{Any, TypeId, type_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -126,9 +126,22 @@ pub(crate) struct Registry {
     /// Whether the handlers of [`PROXY_KIND`] serve every valid [`KindName`].
     pub(crate) is_proxy: bool,
     pub(crate) pace: Option<Box<Pace>>,
+    pub(crate) dependencies: BTreeMap<TypeId, Box<dyn Any + Send + Sync>>,
 }
 
 impl Registry {
+    #[track_caller]
+    pub(crate) fn dependency<D: Clone + 'static>(&self) -> D {
+        let found = self.dependencies.get(&TypeId::of::<D>());
+        match found.and_then(|value| value.downcast_ref::<D>()) {
+            Some(value) => value.clone(),
+            None => panic!(
+                "the program has no {}; add it with `App::dependency`",
+                type_name::<D>()
+            ),
+        }
+    }
+
     pub(crate) async fn pace(&self, kind: Background) -> Option<Box<dyn Send>> {
         Some(self.pace.as_ref()?(kind).await)
     }

@@ -2,18 +2,28 @@
 //!
 //! [`Runner`] does all of it. The other items are its parts, for simulators with faults and reports of their own.
 
+mod aim;
 mod divergence;
+mod handlers;
+mod page;
+pub(crate) mod recording;
 mod report;
+mod run;
 mod search;
 mod shrink;
+mod summary;
 mod sweep;
-pub(crate) mod timeline;
+mod timeline;
 mod watchdog;
 
+pub use aim::moment;
 pub use divergence::Divergence;
+pub use recording::{note, note_fault};
 pub use report::Report;
+pub(crate) use report::Standalone;
 pub use search::{Runner, Trial};
 pub use shrink::shrink;
+pub use summary::{Summary, sometimes};
 pub use sweep::{Sweep, parse_seeds};
-pub use timeline::note;
+pub(crate) use timeline::Topic;
 pub use watchdog::Watchdog;

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::{env, fmt, fs, io};
 
+use super::page::page;
+use super::recording::{Recording, is_recording};
 use super::search::{FAULTS_VARIABLE, SEEDS_VARIABLE};
 use super::timeline::Timeline;
 use crate::{Failure, Faults};
@@ -17,8 +19,11 @@ pub struct Report {
     pub failure: Failure,
     /// The faults that it needs to fail.
     pub faults: Faults,
-    /// The file with the timeline of the run that has these faults.
+    /// The file with the timeline of the run that has these faults. The same path with the extension `html` has it as a page.
     pub timeline: io::Result<PathBuf>,
+    excerpt: String,
+    /// Whether the runner's variables repeat the failure.
+    pub(super) can_replay: bool,
     test: Option<String>,
 }
 
@@ -35,14 +40,53 @@ impl Report {
         let folder = timeline_folder();
         let path = folder.join(format!("{name}-seed-{}.log", failure.seed));
         let text = format!("{timeline}{failure}\n");
-        let written = fs::create_dir_all(folder).and_then(|()| fs::write(&path, text));
+        let keys = timeline.keys_involved(&failure.reason);
+        let page = page(timeline, &failure.to_string(), &keys);
+        let written = fs::create_dir_all(folder)
+            .and_then(|()| fs::write(&path, text))
+            .and_then(|()| fs::write(path.with_extension("html"), page));
         let with_path =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         Self {
             failure,
             faults,
             timeline: written.map_err(with_path).map(|()| path),
+            excerpt: timeline.excerpt(&keys),
+            can_replay: true,
             test: test.map(str::to_owned),
+        }
+    }
+}
+
+/// Records a run with faults that has no [`Runner`](super::Runner), and prints a report if it fails.
+pub(crate) struct Standalone {
+    seed: u64,
+    pub(crate) reason: Option<String>,
+}
+
+impl Standalone {
+    /// Returns `None` if the run is recorded already.
+    pub(crate) fn begin(seed: u64) -> Option<Self> {
+        (!is_recording()).then(|| {
+            Recording::default().begin();
+            Self { seed, reason: None }
+        })
+    }
+}
+
+impl Drop for Standalone {
+    fn drop(&mut self) {
+        let run = Recording::end();
+        let panic = std::thread::panicking().then(|| "the test panicked".to_owned());
+        if let Some(reason) = self.reason.take().or(panic) {
+            let failure = Failure {
+                seed: self.seed,
+                at: run.now,
+                reason,
+            };
+            let mut report = Report::new(failure, Faults::default(), &run.timeline);
+            report.can_replay = false;
+            eprintln!("{report}");
         }
     }
 }
@@ -61,14 +105,28 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seed, faults) = (self.failure.seed, &self.faults);
         writeln!(f, "{}", self.failure)?;
-        let count = faults.list.len();
-        writeln!(f, "faults, timed from the start of the test: {count}")?;
+        if self.can_replay {
+            writeln!(
+                f,
+                "faults, timed from the start of the test: {}",
+                faults.list.len()
+            )?;
+        }
         for fault in &faults.list {
             writeln!(f, "  {fault}")?;
         }
+        if !self.excerpt.is_empty() {
+            write!(f, "what happened to the keys involved:\n{}", self.excerpt)?;
+        }
         match &self.timeline {
-            Ok(path) => writeln!(f, "timeline: {}", path.display())?,
+            Ok(path) => {
+                writeln!(f, "timeline: {}", path.display())?;
+                writeln!(f, "in a browser: {}", path.with_extension("html").display())?;
+            }
             Err(error) => writeln!(f, "the timeline could not be written to {error}")?,
+        }
+        if !self.can_replay {
+            return Ok(());
         }
         write!(
             f,

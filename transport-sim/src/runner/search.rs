@@ -1,15 +1,16 @@
 //! [`Runner`]: finds the lowest seed that fails or does not repeat, and shrinks its faults.
 
+use std::io::Write;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::panic::resume_unwind;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use funk::NodeId;
-use funk_history::panics::{self, LOCATION_PREFIX, Recorder};
 
+use super::run::{Options, Run, Test, cause};
 use super::timeline::Timeline;
-use super::{Divergence, Report, Sweep, parse_seeds};
+use super::{Divergence, Report, Summary, Sweep, parse_seeds};
 use crate::cluster::node_name;
 use crate::{Failure, Faults};
 
@@ -18,7 +19,8 @@ pub(super) const FAULTS_VARIABLE: &str = "FUNK_SIM_FAULTS";
 /// One of this many seeds runs twice.
 const REPEAT_INTERVAL: u64 = 10;
 const NOT_REPEATABLE: &str = "two runs of this seed differ. The usual causes are the order of a `HashMap`, `SystemTime`, `Instant`, `rand`, \
-                              real sockets, threads, and a `static`. Take time and random numbers from `Environment::current()`.";
+                              real sockets, threads, and a `static`. Take time and random numbers from `Environment::current()`, \
+                              or accept such runs with the option `allow_differences`.";
 
 /// Runs a simulation for each of many seeds, on all cores, with other [`Faults`] for each.
 ///
@@ -54,7 +56,11 @@ const NOT_REPEATABLE: &str = "two runs of this seed differ. The usual causes are
 #[must_use]
 pub struct Runner {
     seeds: Range<u64>,
-    is_replay: bool,
+    are_seeds_chosen: bool,
+    budget: Option<Duration>,
+    aims: bool,
+    varies_machines: bool,
+    compares_runs: bool,
     faults: Option<Faults>,
     nodes: u8,
     fault_duration: Duration,
@@ -74,16 +80,9 @@ pub struct Trial {
     pub fault_duration: Duration,
 }
 
-type Test<'a> = dyn Fn(&Trial) -> crate::Result<u64> + Sync + 'a;
-
-/// A run that has ended, with its fingerprint or its failure.
-struct Run {
-    result: crate::Result<u64>,
-    timeline: Timeline,
-}
-
 struct Finding {
     failure: Failure,
+    faults: Faults,
     timeline: Timeline,
     is_repeatable: bool,
 }
@@ -103,7 +102,11 @@ impl Runner {
         });
         let chosen = chosen.flatten();
         Self {
-            is_replay: chosen.as_ref().is_some_and(|it| it.end - it.start == 1),
+            are_seeds_chosen: chosen.is_some(),
+            budget: None,
+            aims: true,
+            varies_machines: false,
+            compares_runs: true,
             seeds: chosen.unwrap_or(seeds),
             faults: variable(FAULTS_VARIABLE, str::parse),
             nodes: 3,
@@ -138,6 +141,35 @@ impl Runner {
         }
     }
 
+    /// Begins no further seed after this real time, and then prints the [`Summary`]. `FUNK_SIM_SEEDS` overrides it.
+    pub fn budget(self, budget: Duration) -> Self {
+        Self {
+            budget: Some(budget),
+            ..self
+        }
+    }
+
+    /// Sets whether seeds also aim faults at the moments of handlers: yes by default.
+    pub fn aim_faults(self, aims: bool) -> Self {
+        Self { aims, ..self }
+    }
+
+    /// Sets whether some seeds also have wrong clocks, and slow or full disks: no by default.
+    pub fn vary_machines(self, varies_machines: bool) -> Self {
+        Self {
+            varies_machines,
+            ..self
+        }
+    }
+
+    /// Accepts that two runs of a seed differ. A failure may then not repeat.
+    pub fn allow_differences(self) -> Self {
+        Self {
+            compares_runs: false,
+            ..self
+        }
+    }
+
     /// Calls `test` for each run. It returns the run's [fingerprint](crate::SimCluster::fingerprint), or fails by an error or a panic.
     ///
     /// # Errors
@@ -147,60 +179,143 @@ impl Runner {
         &self,
         test: impl Fn(&Trial) -> crate::Result<u64> + Sync,
     ) -> Result<(), Box<Report>> {
-        self.search(&test)
+        self.explore(&test).map(drop)
     }
 
-    fn search(&self, test: &Test<'_>) -> Result<(), Box<Report>> {
-        let simulated_ms = AtomicU64::new(0);
-        let sweep = Sweep::new(self.seeds.clone());
-        let found = sweep.first_failure(|seed| self.try_seed(seed, test, &simulated_ms));
-        let Some((seed, mut finding)) = found else {
-            let simulated = Duration::from_millis(simulated_ms.into_inner()).as_secs_f64();
-            eprintln!("seeds {:?} held: {simulated:.1} s simulated", self.seeds);
-            return Ok(());
-        };
-        let mut trial = self.trial(seed);
-        let mut faults = trial.faults.clone();
-        if self.faults.is_none() && finding.is_repeatable {
-            faults = faults.shrink(|fewer| {
-                trial.faults = fewer.clone();
-                let Run { result, timeline } = Run::of(&trial, test, false);
-                let same = result
-                    .err()
-                    .filter(|it| cause(it) == cause(&finding.failure));
-                same.map(|same| (finding.failure, finding.timeline) = (same, timeline))
-                    .is_some()
-            });
+    /// Like [`run`](Self::run), and returns what the seeds have covered.
+    ///
+    /// # Errors
+    ///
+    /// The report of the lowest seed that fails, or of a condition of [`sometimes`](super::sometimes) that was never true.
+    pub fn explore(&self, test: &Test<'_>) -> Result<Summary, Box<Report>> {
+        let summary = Mutex::new(Summary {
+            seeds: self.seeds.start..self.seeds.start,
+            ..Summary::default()
+        });
+        let sweep =
+            Sweep::new(self.seeds.clone()).budget(self.budget.filter(|_| !self.are_seeds_chosen));
+        if let Some((_, mut finding)) =
+            sweep.first_failure(|seed| self.try_seed(seed, test, &summary))
+        {
+            if self.faults.is_none() && finding.is_repeatable {
+                // The caller's thread may be inside a runtime, where no other can run.
+                let shrunk = std::thread::scope(|scope| {
+                    scope.spawn(|| self.shrink(&mut finding, test)).join()
+                });
+                shrunk.unwrap_or_else(|panic| resume_unwind(panic));
+            }
+            return Err(Box::new(Report::new(
+                finding.failure,
+                finding.faults,
+                &finding.timeline,
+            )));
         }
-        let report = Report::new(finding.failure, faults, &finding.timeline);
+        let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
+        match self.budget {
+            // Not `eprintln`, which the test harness hides if the test passes.
+            Some(_) => {
+                let text = format!(
+                    "\n{}: {summary}\n",
+                    std::thread::current().name().unwrap_or("test")
+                );
+                _ = std::io::stderr().write_all(text.as_bytes());
+            }
+            None => eprintln!("{summary}"),
+        }
+        let missing = summary.coverage.never_true();
+        if missing.is_empty() || self.is_replay() {
+            return Ok(summary);
+        }
+        let reason = format!(
+            "{missing:?} should happen sometimes, and did not in the seeds {:?}; run more seeds, or change the load",
+            summary.seeds
+        );
+        let failure = Failure {
+            seed: self.seeds.start,
+            at: Duration::ZERO,
+            reason,
+        };
+        let mut report = Report::new(failure, Faults::default(), &Timeline::default());
+        report.can_replay = false;
         Err(Box::new(report))
     }
 
-    fn try_seed(&self, seed: u64, test: &Test<'_>, simulated_ms: &AtomicU64) -> Option<Finding> {
-        let trial = self.trial(seed);
-        let run = |is_printed| {
-            let run = Run::of(&trial, test, is_printed);
-            simulated_ms.fetch_add(run.timeline.now.as_millis() as u64, Ordering::Relaxed);
-            run
-        };
-        let first = run(self.is_replay);
-        if first.result.is_ok() && !(seed - self.seeds.start).is_multiple_of(REPEAT_INTERVAL) {
-            return None;
+    /// Runs one seed once, without a comparison, shrinking or a report. It measures how often seeds find a bug.
+    ///
+    /// # Errors
+    ///
+    /// The failure of that run.
+    #[doc(hidden)]
+    pub fn run_once(&self, seed: u64, test: &Test<'_>) -> crate::Result<u64> {
+        Run::of(&self.trial(seed), test, self.first_options()).result
+    }
+
+    fn is_replay(&self) -> bool {
+        self.are_seeds_chosen && self.seeds.end - self.seeds.start == 1
+    }
+
+    fn first_options(&self) -> Options {
+        let aims = self.aims && self.faults.is_none() && !self.fault_duration.is_zero();
+        Options {
+            is_printed: self.is_replay(),
+            aims,
         }
-        let second = run(false);
-        if first.outcome() != second.outcome() {
-            return Some(Finding::not_repeatable(seed, first, second));
+    }
+
+    fn shrink(&self, finding: &mut Finding, test: &Test<'_>) {
+        let mut trial = self.trial(finding.failure.seed);
+        finding.faults = finding.faults.clone().shrink(|fewer| {
+            trial.faults = fewer.clone();
+            let Run { result, recording } = Run::of(&trial, test, Options::default());
+            let same = result
+                .err()
+                .filter(|it| cause(&it.reason) == cause(&finding.failure.reason));
+            same.map(|same| (finding.failure, finding.timeline) = (same, recording.timeline))
+                .is_some()
+        });
+    }
+
+    fn try_seed(&self, seed: u64, test: &Test<'_>, summary: &Mutex<Summary>) -> Option<Finding> {
+        let summary = || summary.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trial = self.trial(seed);
+        let first = Run::of(&trial, test, self.first_options());
+        trial
+            .faults
+            .list
+            .extend_from_slice(&first.recording.aim.chosen);
+        summary().seeds.end += 1;
+        summary().simulated += first.recording.now;
+        summary().coverage.add(&first.recording.coverage);
+        if self.compares_runs
+            && (first.result.is_err() || (seed - self.seeds.start).is_multiple_of(REPEAT_INTERVAL))
+        {
+            let second = Run::of(&trial, test, Options::default());
+            summary().simulated += second.recording.now;
+            if first.outcome() != second.outcome() {
+                return Some(Finding::not_repeatable(trial, first, second));
+            }
         }
         Some(Finding {
             failure: first.result.err()?,
-            timeline: first.timeline,
+            faults: trial.faults,
+            timeline: first.recording.timeline,
             is_repeatable: true,
         })
     }
 
     fn trial(&self, seed: u64) -> Trial {
         let names: Vec<NodeId> = (1..=usize::from(self.nodes)).map(node_name).collect();
-        let random = || Faults::random(seed, &names, self.fault_duration);
+        let random = || {
+            let mut faults = Faults::random(seed, &names, self.fault_duration);
+            // Under all of them a cluster serves so little that few moments are reached.
+            if self.aims && self.varies_machines && seed % 3 != 2 {
+                faults.list.truncate(1);
+            }
+            if self.varies_machines {
+                faults.add_machine_faults(seed, &names, self.fault_duration);
+            }
+            faults
+        };
         Trial {
             seed,
             nodes: self.nodes,
@@ -210,67 +325,25 @@ impl Runner {
     }
 }
 
-impl Run {
-    fn of(trial: &Trial, test: &Test<'_>, is_printed: bool) -> Self {
-        // The simulation records the panics of its hosts, each of which has a runtime.
-        let own_panics = Recorder::new(|| {
-            let is_outside = tokio::runtime::Handle::try_current().is_err();
-            is_outside.then(|| "the test".to_owned())
-        });
-        // A replay prints its panic, with a backtrace if one is asked for.
-        panics::set_quiet(!is_printed);
-        let (result, timeline) = Timeline::record(is_printed, || {
-            catch_unwind(AssertUnwindSafe(|| test(trial)))
-        });
-        panics::set_quiet(false);
-        let result = result.unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or(panic.downcast_ref::<&str>().copied());
-            own_panics.add("the test", text.unwrap_or("no message"));
-            Err(Failure {
-                seed: trial.seed,
-                at: timeline.now,
-                reason: own_panics.take().unwrap_or_default(),
-            })
-        });
-        Self { result, timeline }
-    }
-
-    /// What two runs of a seed must have in common. Their logs may differ.
-    fn outcome(&self) -> Result<u64, (Duration, &str)> {
-        match &self.result {
-            Ok(fingerprint) => Ok(*fingerprint),
-            Err(failure) => Err((failure.at, &failure.reason)),
-        }
-    }
-}
-
 impl Finding {
-    fn not_repeatable(seed: u64, first: Run, second: Run) -> Self {
-        let logs = [&first, &second].map(|run| run.timeline.to_string());
+    fn not_repeatable(Trial { seed, faults, .. }: Trial, first: Run, second: Run) -> Self {
+        let logs = [&first, &second].map(|run| run.recording.timeline.to_string());
         let advice = match Divergence::between(&logs[0], &logs[1]) {
             Some(divergence) => format!("{NOT_REPEATABLE}\nTheir timelines {divergence}"),
             None => NOT_REPEATABLE.to_owned(),
         };
-        let Run { result, timeline } = if first.result.is_err() { first } else { second };
+        let Run { result, recording } = if first.result.is_err() { first } else { second };
         let reason = match result {
             Ok(_) => advice,
             Err(failure) => format!("{}\nAlso, {advice}", failure.reason),
         };
-        let at = timeline.now;
+        let at = recording.now;
         Self {
             failure: Failure { seed, at, reason },
-            timeline,
+            faults,
+            timeline: recording.timeline,
             is_repeatable: false,
         }
-    }
-}
-
-/// What shrinking must preserve: the location of a panic, whose message may have other values, or else the reason without its numbers.
-fn cause(failure: &Failure) -> String {
-    match failure.reason.rsplit_once(LOCATION_PREFIX) {
-        Some((_, location)) => location.to_owned(),
-        None => failure.reason.replace(|c: char| c.is_ascii_digit(), ""),
     }
 }
 

@@ -59,7 +59,7 @@ impl Sweep {
         }
     }
 
-    /// Sets the real time after which no seed begins.
+    /// Sets the real time after which no seed begins. The first always runs.
     pub fn budget(self, budget: Option<Duration>) -> Self {
         Self { budget, ..self }
     }
@@ -80,10 +80,11 @@ impl Sweep {
         let began = Instant::now();
         let next = || {
             let is_late = self.budget.is_some_and(|budget| began.elapsed() >= budget);
-            if is_late || is_stopped.load(Ordering::Relaxed) {
+            let mut seeds = seeds.lock().unwrap_or_else(PoisonError::into_inner);
+            if is_late && *seeds != self.seeds || is_stopped.load(Ordering::Relaxed) {
                 return None;
             }
-            seeds.lock().unwrap_or_else(PoisonError::into_inner).next()
+            seeds.next()
         };
         let work = || {
             while let Some(seed) = next() {

@@ -1,66 +1,143 @@
-//! The timeline of a run: its faults, the events of its nodes and their logs, each with the simulated time and the node's name.
+//! The timeline of a run: its faults, what its handlers do, the events of its nodes and their logs.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
-use std::sync::LazyLock;
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
 use std::time::Duration;
-use std::{fmt, io};
 
-use tracing::Dispatch;
-use tracing_subscriber::EnvFilter;
+use funk_history::panics::LOCATION_PREFIX;
 
-use crate::runtimes::Runtimes;
-
-/// Replaces [`DEFAULT_FILTER`], as it does in production.
-const LOG_VARIABLE: &str = "FUNK_LOG";
-/// Only the program's own logs. Targets match by prefix, so `funk` alone would also hide a user's `funky`.
-const DEFAULT_FILTER: &str = "info,funk::=off,funk_cluster=off,funk_http=off,funk_quic=off,funk_sim=off,funk_state=off,\
-                              foca=off,openraft=off,quinn=off,turmoil=off";
 /// Of a longer timeline only the end is kept.
-const MAX_LINES: usize = 200_000;
+const MAX_EVENTS: usize = 200_000;
+/// An excerpt follows so many keys.
+const MAX_KEYS: usize = 3;
+/// An excerpt has so many events of a key at the end, and on each side of a fault that has hit it.
+const CONTEXT: usize = 8;
+/// An excerpt has the last so many lines about faults.
+const MAX_FAULT_LINES: usize = 20;
 
-thread_local! {
-    static RECORDING: RefCell<Option<Timeline>> = const { RefCell::new(None) };
+/// What an event is about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Topic {
+    /// A log line or a note of the program or its test.
+    Note,
+    /// Elections, members and shard maps.
+    Cluster,
+    Fault,
+    Handler,
+    Commit,
+    Error,
+    /// A fault hits a handler.
+    Hit,
 }
 
-/// Two, although one is used. While a process has only one subscriber, `tracing` lets the thread that first reaches a log
-/// statement decide for all threads whether it is enabled, and that can be the thread of another test.
-static SUBSCRIBERS: LazyLock<[Dispatch; 2]> = LazyLock::new(|| [subscriber(), subscriber()]);
+pub(super) struct Event {
+    pub(super) at: Duration,
+    /// `None` for what the simulator does.
+    pub(super) node: Option<String>,
+    pub(super) topic: Topic,
+    /// Empty if it concerns no key.
+    pub(super) key: String,
+    pub(super) text: String,
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (at, node) = (self.at.as_secs_f64(), self.node.as_deref().unwrap_or("-"));
+        write!(f, "{at:8.3}s {node:6} ")?;
+        if !self.key.is_empty() {
+            write!(f, "{:?}: ", self.key)?;
+        }
+        f.write_str(&self.text)
+    }
+}
 
 #[derive(Default)]
-pub(crate) struct Timeline {
-    lines: VecDeque<String>,
-    dropped: u64,
-    /// The simulated time at which the current step began.
-    pub(crate) now: Duration,
-    runtimes: Runtimes,
-    is_printed: bool,
+pub(super) struct Timeline {
+    pub(super) events: VecDeque<Event>,
+    pub(super) dropped: usize,
 }
 
 impl Timeline {
-    /// Records what `run` does on this thread. `is_printed` also prints each line at once. `run` must not panic.
-    pub(crate) fn record<T>(is_printed: bool, run: impl FnOnce() -> T) -> (T, Self) {
-        RECORDING.set(Some(Self {
-            is_printed,
-            ..Self::default()
-        }));
-        let output = tracing::dispatcher::with_default(&SUBSCRIBERS[0], run);
-        (output, RECORDING.take().unwrap_or_default())
-    }
-
-    fn push(&mut self, text: &str) {
-        let node = self.runtimes.running_node();
-        let (now, node) = (self.now.as_secs_f64(), node.as_deref().unwrap_or("-"));
-        let line = format!("{now:8.3}s {node:6} {text}");
-        if self.is_printed {
-            eprintln!("{line}");
-        }
-        if self.lines.len() == MAX_LINES {
-            self.lines.pop_front();
+    pub(super) fn push(&mut self, event: Event) {
+        if self.events.len() == MAX_EVENTS {
+            self.events.pop_front();
             self.dropped += 1;
         }
-        self.lines.push_back(line);
+        self.events.push_back(event);
     }
+
+    /// The keys that a failure names. Without any, those that faults have hit and the last one that was used.
+    pub(super) fn keys_involved(&self, reason: &str) -> Vec<&str> {
+        // The values of `assert_eq` and a line number would match numeric keys.
+        let message = ["\n  left: ", LOCATION_PREFIX]
+            .iter()
+            .fold(reason, |text, end| {
+                text.split_once(end).map_or(text, |(start, _)| start)
+            });
+        let keyed = self
+            .events
+            .iter()
+            .rev()
+            .filter(|event| !event.key.is_empty());
+        let mut seen = BTreeSet::new();
+        let all = keyed
+            .clone()
+            .map(|event| &*event.key)
+            .filter(|key| seen.insert(*key));
+        let named = Vec::from_iter(all.filter(|key| mentions(message, key)).take(MAX_KEYS));
+        if !named.is_empty() {
+            return named;
+        }
+        seen.clear();
+        let hit = keyed.clone().filter(|event| event.topic == Topic::Hit);
+        let likely = keyed.take(1).chain(hit).map(|event| &*event.key);
+        likely
+            .filter(|key| seen.insert(*key))
+            .take(MAX_KEYS)
+            .collect()
+    }
+
+    /// The faults, and what has happened to these keys around them and at the end.
+    pub(super) fn excerpt(&self, keys: &[&str]) -> String {
+        let find = |matches: &dyn Fn(&Event) -> bool| {
+            Vec::from_iter((0..self.events.len()).filter(|at| matches(&self.events[*at])))
+        };
+        let faults = find(&|event| event.topic == Topic::Fault);
+        let mut shown = BTreeSet::from_iter(faults.into_iter().rev().take(MAX_FAULT_LINES));
+        for key in keys {
+            let own = find(&|event| event.key == *key);
+            let last = |topic| own.iter().rposition(|at| self.events[*at].topic == topic);
+            let centres = [
+                last(Topic::Hit),
+                last(Topic::Commit),
+                last(Topic::Error),
+                Some(own.len()),
+            ];
+            for centre in centres.into_iter().flatten() {
+                shown.extend(&own[centre.saturating_sub(CONTEXT)..own.len().min(centre + CONTEXT)]);
+            }
+        }
+        let (mut text, mut omitted) = (String::new(), 0);
+        for (at, event) in self.events.iter().enumerate() {
+            if !shown.contains(&at) {
+                omitted += usize::from(keys.contains(&&*event.key));
+                continue;
+            }
+            if omitted > 0 {
+                text += &format!("{:17}({} more)\n", "", std::mem::take(&mut omitted));
+            }
+            text += &format!("{event}\n");
+        }
+        text
+    }
+}
+
+/// Whether the key stands in the text as a whole word.
+fn mentions(text: &str, key: &str) -> bool {
+    let continues = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
+    text.match_indices(key).any(|(at, _)| {
+        !text[..at].ends_with(continues) && !text[at + key.len()..].starts_with(continues)
+    })
 }
 
 impl fmt::Display for Timeline {
@@ -68,53 +145,8 @@ impl fmt::Display for Timeline {
         if self.dropped > 0 {
             writeln!(f, "({} earlier lines were dropped)", self.dropped)?;
         }
-        self.lines.iter().try_for_each(|line| writeln!(f, "{line}"))
-    }
-}
-
-/// Adds a line to the timeline of the current run of a [`Runner`](super::Runner). Does nothing outside of one.
-pub fn note(text: impl fmt::Display) {
-    if is_recording() {
-        // Before the borrow: formatting may log.
-        let text = text.to_string();
-        change(|timeline| timeline.push(&text));
-    }
-}
-
-pub(crate) fn is_recording() -> bool {
-    // The value is gone while the thread exits.
-    RECORDING.try_with(|recording| recording.borrow().is_some()) == Ok(true)
-}
-
-/// Takes the time and the names of nodes from a simulation.
-pub(crate) fn follow(now: Duration, runtimes: &Runtimes) {
-    change(|timeline| (timeline.now, timeline.runtimes) = (now, runtimes.clone()));
-}
-
-fn change(change: impl FnOnce(&mut Timeline)) {
-    RECORDING.with_borrow_mut(|recording| recording.as_mut().map(change));
-}
-
-fn subscriber() -> Dispatch {
-    let filter = std::env::var(LOG_VARIABLE);
-    tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(filter.as_deref().unwrap_or(DEFAULT_FILTER)))
-        .without_time()
-        .with_ansi(false)
-        .with_writer(|| Log)
-        .into()
-}
-
-/// The subscriber writes each event in one piece.
-struct Log;
-
-impl io::Write for Log {
-    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        note(String::from_utf8_lossy(text).trim());
-        Ok(text.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        self.events
+            .iter()
+            .try_for_each(|event| writeln!(f, "{event}"))
     }
 }

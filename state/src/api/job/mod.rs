@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use funk::typed::Message;
+use funk_history::trace::{Handler, Source, Trace};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -97,6 +98,24 @@ impl<T> fmt::Debug for Job<T> {
     }
 }
 
+/// Lets an `async move` closure handle jobs. Each attempt gets a clone of what it has captured, as an axum handler does.
+///
+/// ```
+/// use funk_state::{Kind, cloned};
+///
+/// let address = "https://bank.example".to_owned();
+/// let orders = Kind::<u64>::new("order").job("charge", cloned(async move |job| {
+///     println!("{} calls {address}", job.name());
+///     Ok(())
+/// }));
+/// ```
+pub fn cloned<T, F>(handler: impl FnOnce(Job<T>) -> F + Clone) -> impl Fn(Job<T>) -> F
+where
+    F: Future<Output = Result<(), BoxError>>,
+{
+    move |job| handler.clone()(job)
+}
+
 struct Updated<R>(Result<R, BoxError>);
 
 impl<R> Reply for Updated<R> {
@@ -106,6 +125,14 @@ impl<R> Reply for Updated<R> {
 
     fn record(&self) -> Option<Bytes> {
         None
+    }
+
+    fn failure(&self) -> String {
+        self.0
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+            .unwrap_or_default()
     }
 }
 
@@ -123,6 +150,16 @@ impl<T: EntityState> Job<T> {
     /// Its entity's key.
     pub fn key(&self) -> &Bytes {
         &self.run.request.key
+    }
+
+    /// The value of this type that the program has [shared](crate::EntitiesBuilder::dependency) with its handlers.
+    ///
+    /// # Panics
+    ///
+    /// If there is none.
+    #[track_caller]
+    pub fn dependency<D: Clone + 'static>(&self) -> D {
+        self.run.shell.kinds.dependency()
     }
 
     /// Reads the entity without its lock. That includes all that earlier attempts have committed. Cancel safe.
@@ -144,6 +181,11 @@ impl<T: EntityState> Job<T> {
         EntityClient::of_shell(&self.run.shell).ask(key, message)
     }
 
+    /// Like [`ask`](Self::ask), with a borrowed key.
+    pub fn ask_ref<M: Message>(&self, key: impl AsRef<[u8]>, message: M) -> Ask<M> {
+        self.ask(Bytes::copy_from_slice(key.as_ref()), message)
+    }
+
     /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
     ///
     /// To end the job in the same commit as its result, call [`Entity::cancel_job`] in the last one.
@@ -159,7 +201,7 @@ impl<T: EntityState> Job<T> {
         self.run.check_unlocked()?;
         let _open = self.run.branches.open();
         let attempt = &*self.run.attempt;
-        let updated = self.transact(|mut entity: Entity<T>| async move {
+        let updated = self.transact(None, |mut entity: Entity<T>| async move {
             if attempt.has_unstored_errors() {
                 entity.steps().store_errors(attempt, None).await?;
             }
@@ -168,15 +210,20 @@ impl<T: EntityState> Job<T> {
         updated.await.map_err(|error| attempt.excuse(error))?.0
     }
 
-    async fn transact<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<Updated<R>, Error>
+    async fn transact<R, F>(
+        &self,
+        step: Option<&str>,
+        change: impl FnOnce(Entity<T>) -> F,
+    ) -> Result<Updated<R>, Error>
     where
         F: Future<Output = Result<R, BoxError>>,
     {
+        let trace = self.run.trace(Source::Update, step);
         let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
         match self
             .run
             .shell
-            .execute(self.run.request.clone(), move || handler.take())
+            .execute(self.run.request.clone(), &trace, move || handler.take())
             .await?
         {
             Outcome::New(updated) => Ok(updated),
@@ -191,6 +238,14 @@ impl<T: EntityState> Job<T> {
 }
 
 impl Run {
+    fn trace(&self, source: Source, step: Option<&str>) -> Trace {
+        Trace::begin(|| {
+            let job = &self.attempt.name;
+            let name = step.map_or_else(|| job.clone(), |step| format!("{job}/{step}"));
+            Handler::new(source, &self.kind, name).on(&self.request.key, self.attempt.number)
+        })
+    }
+
     /// Ends the attempt after an error. A job that caught it would continue as if a step had failed, or a wait were over.
     async fn or_abort<R>(&self, result: Result<R, Error>) -> R {
         let error = match result {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use funk::time::Time;
+use funk_history::trace::{Source, Stage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -114,16 +115,14 @@ impl<T: EntityState> Job<T> {
         let _open = run.open_step(name).await?;
         let mut failure = None;
         let own_error = &mut failure;
-        let updated = self.transact(move |mut entity| async move {
+        let updated = self.transact(Some(name), move |mut entity| async move {
             match entity.steps().begin_or_replay(&run.attempt, name).await? {
                 Step::Done(stored) => return Ok(Update::Stored(decode(&stored)?)),
                 Step::Failed(error) => return Ok(Update::Failed(error)),
                 Step::New(_) | Step::Pending => {}
             }
-            let result = change(&mut entity).map_err(|error| {
-                *own_error = Some(error);
-                "the change has failed"
-            })?;
+            let result =
+                change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
             let stored = run.encode(name, &result)?;
             entity
                 .steps()
@@ -275,15 +274,22 @@ impl Run {
                     continue;
                 }
             };
+            let trace = self.trace(Source::Step, Some(name));
             let outcome = action(id).await.map_err(Into::into);
             match outcome {
                 Ok(result) => {
                     let stored = self.encode(name, &result);
+                    trace.reach(|| Stage::Returned).await;
+                    if let Ok(stored) = &stored {
+                        trace.note(|| Stage::Writes(String::from_utf8_lossy(&stored.data).into()));
+                    }
                     Box::pin(self.finish(name, stored)).await;
+                    trace.reach(|| Stage::Committed).await;
                     unfinished.since = None;
                     return Ok(result);
                 }
                 Err(error) => {
+                    trace.note(|| Stage::Failed(error.to_string()));
                     if !Box::pin(self.report(name, &error, policy)).await {
                         unfinished.since = None;
                         return Err(self.raise(name, error));

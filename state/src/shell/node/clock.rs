@@ -38,6 +38,8 @@ pub(crate) struct Clock {
     environment: Environment,
     /// The majority's time minus the lease clock, which never steps.
     estimate: AtomicI64,
+    /// How far a simulation has advanced all wall clocks. Readings leave it out, so that it is not taken for an error.
+    skipped_ms: AtomicI64,
 }
 
 impl Clock {
@@ -45,9 +47,14 @@ impl Clock {
         let clock = Arc::new(Self {
             environment: cluster.environment().clone(),
             estimate: AtomicI64::new(UNKNOWN),
+            skipped_ms: AtomicI64::new(0),
         });
         cluster.extend(EXTENSION, clock.clone());
         clock
+    }
+
+    pub(crate) fn set_skipped_ms(&self, skipped: i64) {
+        self.skipped_ms.store(skipped, Relaxed);
     }
 
     fn lease_ms(&self) -> i64 {
@@ -61,7 +68,8 @@ impl Clock {
     /// Since 1970.
     fn read(&self) -> Reading {
         Reading {
-            wall: (self.environment.wall_nanos() / 1_000_000) as i64,
+            wall: (self.environment.wall_nanos() / 1_000_000) as i64
+                - self.skipped_ms.load(Relaxed),
             estimate: self
                 .estimate()
                 .map(|estimate| estimate.saturating_add(self.lease_ms())),
@@ -73,7 +81,10 @@ impl Clock {
         let Reading { wall, estimate } = self.read();
         let better = estimate
             .filter(|&estimate| !agree(wall, estimate) && !mutated(Mutant::OwnClockTrusted));
-        better.unwrap_or(wall).max(0) as u64
+        better
+            .unwrap_or(wall)
+            .saturating_add(self.skipped_ms.load(Relaxed))
+            .max(0) as u64
     }
 
     /// How far the wall clock is ahead, if it is not used.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::{OwnedShard, ShardGuard};
+use funk_history::trace::{Handler, Source, Stage, Trace};
 use futures_util::FutureExt;
 
 use super::Scheduler;
@@ -286,14 +287,30 @@ impl Run<'_> {
             attempt.fails(Failed::Excusably);
             return Err("its kind has no `on_job` handler".to_owned());
         };
+        let trace = Trace::begin(|| {
+            let source = attempt
+                .failure
+                .as_ref()
+                .map_or(Source::Job, |_| Source::FailedJob);
+            Handler::new(source, kind, &attempt.name).on(&key, attempt.number)
+        });
         let duty = Duty::Job(self.record.hold.clone());
         let request = Request::background(self.owned, key, None, Some(duty));
-        AssertUnwindSafe(async {
+        let result = AssertUnwindSafe(async {
             run(self.scheduler.shell.clone(), request, attempt.clone()).await
         })
         .catch_unwind()
         .await
-        .map_err(|_| "the job panicked")?
+        .map_err(|_| "the job panicked")?;
+        match &result {
+            Err(reason) => trace.note(|| Stage::Failed(reason.clone())),
+            Ok(()) if attempt.is_suspended() => trace.note(|| Stage::Ended("waits".to_owned())),
+            Ok(()) => {
+                trace.reach(|| Stage::Returned).await;
+                trace.note(|| Stage::Ended("ends".to_owned()));
+            }
+        }
+        result
     }
 
     /// Rule W3: records a failure, unless the attempt had ended already.

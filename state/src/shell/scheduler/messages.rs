@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use funk::{OwnedShard, ShardGuard};
+use funk_history::trace::{Handler, Source, Stage, Trace};
 use futures_util::FutureExt;
 
 use super::Scheduler;
@@ -133,9 +134,12 @@ impl Scheduler {
         let StoredMessage { name, body } =
             StoredMessage::decode(row).map_err(|error| error.to_string())?;
         let (kind, key) = entity.as_entity().ok_or("its key is corrupt")?;
+        let attempt = duty.message_attempt().unwrap_or(1);
+        let trace = Trace::begin(|| Handler::new(Source::Message, kind, &name).on(&key, attempt));
         let handler = self
             .kinds
             .handler(&name)
+            .inspect_err(|error| trace.note(|| Stage::Failed(error.to_string())))
             .map_err(|error| error.to_string())?;
         if handler.kind != self.kinds.registered_as(kind) {
             return Err(format!(
@@ -144,7 +148,11 @@ impl Scheduler {
             ));
         }
         let request = Request::background(owned, key, None, Some(duty));
-        self.run_once(request, handler.handle.deliver(&handler.schema, body))
-            .await
+        self.run_once(
+            request,
+            &trace,
+            handler.handle.deliver(&handler.schema, body),
+        )
+        .await
     }
 }

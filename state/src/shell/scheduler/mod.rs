@@ -9,6 +9,7 @@ mod timers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk_history::trace::Trace;
 use tokio::sync::Semaphore;
 
 use super::Shell;
@@ -66,10 +67,11 @@ impl Scheduler {
     async fn run_once(
         &self,
         request: Request,
+        trace: &Trace,
         handler: impl Future<Output = Result<Returned, Error>>,
     ) -> Result<(), String> {
         let mut handler = Some(handler);
-        let fired = self.shell.execute(request, move || handler.take());
+        let fired = self.shell.execute(request, trace, move || handler.take());
         let fired = self
             .node
             .environment()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use funk::internal::extension::Worked;
 use funk::{OwnedShard, ShardGuard, ShardId};
+use funk_history::trace::{Handler, Source, Trace};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -292,8 +293,10 @@ impl Scheduler {
             .kinds
             .by_name(kind)
             .map_err(|error| error.to_string())?;
+        let trace =
+            Trace::begin(|| Handler::new(Source::Timer, kind, &due.name).on(&key, due.attempt()));
         let request = Request::background(owned, key, Some(due.clone()), None);
-        self.run_once(request, (registered.fire)(kind, due.clone()))
+        self.run_once(request, &trace, (registered.fire)(kind, due.clone()))
             .await
     }
 }

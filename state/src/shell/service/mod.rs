@@ -10,6 +10,7 @@ use bytes::Bytes;
 use funk::moves::{ExportRequest, Exported, GainedShard};
 use funk::transport::BoxFuture;
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
+use funk_history::trace::{Handler, Source, Trace};
 
 use super::Shell;
 use super::custody::Custody;
@@ -256,6 +257,9 @@ impl Server {
                 chain,
             } => {
                 let handler = self.shell.kinds.handler(name)?;
+                let trace = Trace::begin(|| {
+                    Handler::new(Source::Call, &handler.kind, name).on(&call.key, 1)
+                });
                 let request = Request {
                     owned,
                     key: std::mem::take(&mut call.key),
@@ -267,7 +271,7 @@ impl Server {
                 };
                 let outcome = self
                     .shell
-                    .execute(request, || Some(handler.handle.call(message)))
+                    .execute(request, &trace, || Some(handler.handle.call(message)))
                     .await?;
                 let (Outcome::New(Returned::Success(reply) | Returned::Failure(reply))
                 | Outcome::Replayed(reply)) = outcome;

@@ -1,13 +1,15 @@
 //! [`Draft`]: an entity as a transaction has changed it so far, in bytes.
 
 use funk::OwnedShard;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::access::{Reader, Writer};
 use super::changes::Changes;
 use super::steps::Steps;
 use crate::engine::inbox::Duty;
 use crate::engine::{Hold, View};
-use crate::format::record::{Content, RecordKey};
+use crate::format::head::StoredMessage;
+use crate::format::record::{Content, RecordKey, State};
 use crate::shell::records::Records;
 use crate::types::error::Error;
 
@@ -45,6 +47,34 @@ impl Draft {
 
     pub(crate) fn key(&self) -> &RecordKey {
         &self.lock.key
+    }
+
+    /// What a simulation's timeline says about a commit.
+    pub(crate) fn describe(&self) -> String {
+        let (content, edits) = (&self.content, &self.changes.edits);
+        let text = |state: &State| String::from_utf8_lossy(&state.data).into_owned();
+        let mut parts = vec![
+            content
+                .state
+                .as_ref()
+                .map_or_else(|| "no state".to_owned(), text),
+        ];
+        parts.extend(content.timers.keys().map(|name| format!("timer {name}")));
+        parts.extend(content.head().jobs.keys().map(|name| format!("job {name}")));
+        for sent in &edits.sends {
+            let message = StoredMessage::decode(&sent.message);
+            parts.extend(
+                message.map(|it| format!("{} {} to {}", it.name, text(&it.body), sent.receiver)),
+            );
+        }
+        // A hash, so that two runs that write different rows differ in this line.
+        if !edits.rows.is_empty() {
+            parts.push(format!(
+                "rows #{:04x}",
+                xxh3_64(format!("{:?}", edits.rows).as_bytes()) as u16
+            ));
+        }
+        parts.join(", ")
     }
 
     /// Moves the draft out of a value that is being dropped.

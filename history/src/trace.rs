@@ -1,0 +1,182 @@
+//! What a program's handlers do, reported to a simulation on the same thread. This is not public API.
+//!
+//! The entities report, and the simulator observes. Neither crate depends on the other, so they meet here. Without an observer, a
+//! handler costs one read of a thread-local variable.
+
+use std::cell::Cell;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+
+thread_local! {
+    static OBSERVER: Cell<Option<&'static dyn Observer>> = const { Cell::new(None) };
+}
+
+/// Keeps a task at a moment while a fault takes effect.
+pub type Hold = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Sees the handlers that run on one thread.
+pub trait Observer {
+    /// The program has this handler.
+    fn declare(&self, handler: Handler);
+    /// A handler begins. Returns the number of this activity.
+    fn begin(&self, activity: Activity) -> u64;
+    /// An activity has reached a stage.
+    fn reach(&self, activity: u64, stage: Stage) -> Option<Hold>;
+}
+
+/// What makes a handler run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Source {
+    /// An HTTP request.
+    Route,
+    /// A typed message whose sender waits for the reply.
+    Call,
+    /// A durable message.
+    Message,
+    /// A timer.
+    Timer,
+    /// An attempt of a job.
+    Job,
+    /// An attempt of the handler of a job's failure.
+    FailedJob,
+    /// The action of a step.
+    Step,
+    /// A job's transaction.
+    Update,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Route => "route",
+            Self::Call => "call",
+            Self::Message => "message",
+            Self::Timer => "timer",
+            Self::Job => "job",
+            Self::FailedJob => "failure of job",
+            Self::Step => "step",
+            Self::Update => "update",
+        })
+    }
+}
+
+/// A piece of the program's code.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Handler {
+    /// What makes it run.
+    pub source: Source,
+    /// The kind of its entities. A route has none.
+    pub kind: String,
+    /// Its name. A handler that is declared for all names has none.
+    pub name: String,
+}
+
+impl Handler {
+    /// Creates one from its fields.
+    pub fn new(source: Source, kind: &str, name: impl fmt::Display) -> Self {
+        Self {
+            source,
+            kind: kind.to_owned(),
+            name: name.to_string(),
+        }
+    }
+
+    /// One run of it.
+    pub fn on(self, key: &[u8], attempt: u32) -> Activity {
+        let key = String::from_utf8_lossy(key).into_owned();
+        Activity {
+            handler: self,
+            key,
+            attempt,
+        }
+    }
+}
+
+/// One run of a handler.
+#[derive(Clone, Debug)]
+pub struct Activity {
+    /// What runs.
+    pub handler: Handler,
+    /// Empty for a request without a key.
+    pub key: String,
+    /// Counted from 1.
+    pub attempt: u32,
+}
+
+/// How far an activity has come.
+#[derive(Clone, Debug)]
+pub enum Stage {
+    /// The program's code has returned, and its result is about to be committed.
+    Returned,
+    /// This content is queued for the commit.
+    Writes(String),
+    /// The commit is durable, and no caller knows that yet.
+    Committed,
+    /// It has ended in another way, which the text describes.
+    Ended(String),
+    /// It has ended with this error.
+    Failed(String),
+    /// Its task has dropped it.
+    Dropped,
+}
+
+/// Sets or removes the observer of this thread.
+pub fn observe(observer: Option<&'static dyn Observer>) {
+    OBSERVER.set(observer);
+}
+
+/// Tells the observer, if there is one, which handlers the program has.
+pub fn declare(handlers: impl FnOnce() -> Vec<Handler>) {
+    if let Some(observer) = OBSERVER.get() {
+        handlers()
+            .into_iter()
+            .for_each(|handler| observer.declare(handler));
+    }
+}
+
+/// Reports the stages of one activity. It is empty without an observer, and then calls none of its arguments.
+#[derive(Clone, Default, Debug)]
+pub struct Trace(Option<Arc<Observed>>);
+
+#[derive(Debug)]
+struct Observed(u64);
+
+impl Drop for Observed {
+    fn drop(&mut self) {
+        if let Some(observer) = OBSERVER.get() {
+            observer.reach(self.0, Stage::Dropped);
+        }
+    }
+}
+
+impl Trace {
+    /// Reports that an activity begins.
+    #[inline]
+    pub fn begin(activity: impl FnOnce() -> Activity) -> Self {
+        Self(
+            OBSERVER
+                .get()
+                .map(|observer| Arc::new(Observed(observer.begin(activity())))),
+        )
+    }
+
+    /// Reports a stage at which no fault is aimed.
+    #[inline]
+    pub fn note(&self, stage: impl FnOnce() -> Stage) {
+        self.report(stage);
+    }
+
+    /// Reports a stage, and waits there if a fault is aimed at it.
+    pub async fn reach(&self, stage: impl FnOnce() -> Stage) {
+        if let Some(hold) = self.report(stage) {
+            hold.await;
+        }
+    }
+
+    #[inline]
+    fn report(&self, stage: impl FnOnce() -> Stage) -> Option<Hold> {
+        let activity = self.0.as_ref()?.0;
+        OBSERVER.get()?.reach(activity, stage())
+    }
+}

@@ -1,0 +1,207 @@
+//! Aims faults at the moments at which a program is most likely to be wrong.
+//!
+//! The moments of a program are not known before it runs. So the first run of a seed chooses its faults as it meets them, and names
+//! each by its moment and the number of the visit. Later runs of that seed get those faults as a list.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use funk::NodeId;
+use funk::runtime::Environment;
+use funk_history::trace::Hold;
+
+use super::recording::with;
+use super::timeline::Topic;
+use crate::fault_list::{Fault, Kind, Target};
+use crate::network::scramble;
+use crate::random::Random;
+
+/// Lets the effects of one fault show before the next is chosen.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// Bounds the cost of a program with many moments.
+const MAX_CHOSEN: usize = 24;
+/// How long a handler waits for its shard to move. Timers and messages are cut off after 250 ms.
+const MOVE_HOLD: Duration = Duration::from_millis(400);
+/// Crashes come most often, because they lose the most.
+const KINDS: [Kind; 8] = [
+    Kind::Kill,
+    Kind::Kill,
+    Kind::Kill,
+    Kind::Kill,
+    Kind::PowerCut,
+    Kind::Pause,
+    Kind::Pause,
+    Kind::Move,
+];
+
+/// Where in a handler a moment is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Phase {
+    During,
+    /// The first handler of a key on its new owner.
+    AfterMove,
+    /// A step's action has succeeded, and its result is not stored yet.
+    AfterAction,
+    BeforeCommit,
+    AfterCommit,
+    /// The program has marked it.
+    Marked,
+}
+
+impl Phase {
+    /// Its name, and the share of the seeds that aim at one such moment. A run has time for only a few faults.
+    fn describe(self) -> (&'static str, f64) {
+        match self {
+            Self::During => ("during", 0.05),
+            Self::AfterMove => ("after-move", 0.05),
+            Self::AfterAction => ("after-action", 0.5),
+            Self::BeforeCommit => ("before-commit", 0.4),
+            Self::AfterCommit => ("after-commit", 0.1),
+            Self::Marked => ("moment", 0.7),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Aim {
+    /// The nodes that may be hit now.
+    pub(crate) nodes: Vec<NodeId>,
+    /// The faults that wait for their moments.
+    pub(crate) planned: Vec<Fault>,
+    /// Those whose moment has come in this step, each with its node.
+    pub(crate) due: Vec<Fault>,
+    /// The seed, if this run chooses faults.
+    pub(super) seed: Option<u64>,
+    pub(super) chosen: Vec<Fault>,
+    visits: BTreeMap<String, u32>,
+    next_choice: Duration,
+}
+
+impl Aim {
+    /// Counts a visit of a moment, and returns the fault that is aimed at it.
+    pub(super) fn visit(
+        &mut self,
+        now: Duration,
+        node: &str,
+        phase: Phase,
+        label: &str,
+    ) -> Option<Fault> {
+        let node = self
+            .nodes
+            .iter()
+            .find(|known| known.as_str() == node)?
+            .clone();
+        let (phase, share) = phase.describe();
+        let moment = format!("{phase} {label}").trim_end().to_owned();
+        let visits = self.visits.entry(moment.clone()).or_default();
+        *visits += 1;
+        let target = Target {
+            moment,
+            visit: *visits,
+        };
+        let planned = self
+            .planned
+            .iter()
+            .find(|fault| fault.target.as_ref() == Some(&target));
+        let mut fault = planned
+            .cloned()
+            .or_else(|| self.choose(now, target, share))?;
+        fault.nodes = vec![node];
+        self.due.push(fault.clone());
+        Some(fault)
+    }
+
+    /// Each seed picks some of the moments, and hits each once. So a rare moment is hit as often as a frequent one.
+    fn choose(&mut self, now: Duration, target: Target, share: f64) -> Option<Fault> {
+        let mix = |hash, byte| scramble(hash) ^ u64::from(byte);
+        let mut random = Random::new(target.moment.bytes().fold(self.seed?, mix));
+        let was_hit = self
+            .chosen
+            .iter()
+            .flat_map(|fault| &fault.target)
+            .any(|hit| hit.moment == target.moment);
+        if !random.chance(share)
+            || was_hit
+            || now < self.next_choice
+            || self.chosen.len() == MAX_CHOSEN
+        {
+            return None;
+        }
+        // Mostly the first visit, because there may be no second.
+        if u64::from(target.visit) < random.pick(&[1, 1, 1, 1, 1, 2, 3, 6]) {
+            return None;
+        }
+        let kind = random.pick(&KINDS);
+        let millis = match kind {
+            // Long enough for another node to take over.
+            Kind::Pause | Kind::Move => random.between(600, 1_200),
+            _ => random.between(20, 300),
+        };
+        let fault = Fault {
+            kind,
+            nodes: Vec::new(),
+            at: Duration::ZERO,
+            duration: Duration::from_millis(millis),
+            target: Some(target),
+        };
+        self.next_choice = now + MIN_INTERVAL;
+        self.chosen.push(fault.clone());
+        Some(fault)
+    }
+}
+
+/// Keeps the running task at its moment. The fault itself follows at the end of the step.
+pub(super) fn hold(fault: &Fault) -> Hold {
+    let node = Environment::current();
+    if fault.kind == Kind::Move {
+        return Box::pin(node.sleep(MOVE_HOLD));
+    }
+    node.pause();
+    match fault.kind {
+        Kind::Pause => Box::pin(node.sleep(fault.duration)),
+        _ => Box::pin(std::future::pending()),
+    }
+}
+
+/// Marks a moment at which some seeds crash or pause the node, or move its shards.
+pub async fn moment(name: &str) {
+    let fault = with(|run| {
+        let (node, label) = (run.runtimes.running_node()?, label(name));
+        let fault = run.aim.visit(run.now, &node, Phase::Marked, &label);
+        let counts = run.coverage.counts(&format!("moment {label}"));
+        counts.runs += 1;
+        fault.iter().for_each(|fault| counts.hit(fault.kind));
+        run.push(Some(node), Topic::Note, "", format!("moment {name:?}"));
+        fault
+    });
+    if let Some(fault) = fault.flatten() {
+        hold(&fault).await;
+    }
+}
+
+/// A name as it stands in a list of faults. Numbers and ids become `*`, so that `page-1` and `page-2` are one handler.
+pub(super) fn label(name: &str) -> String {
+    let mut label = String::new();
+    for piece in name.split_inclusive(|c: char| !c.is_alphanumeric()) {
+        let word = piece.trim_end_matches(|c: char| !c.is_alphanumeric());
+        let is_id = word.chars().all(|c| c.is_ascii_hexdigit())
+            && word.contains(|c: char| c.is_ascii_digit());
+        label += if is_id { "*" } else { word };
+        // These would end a fault, or the quoted list in the command that replays it.
+        label +=
+            &piece[word.len()..].replace(|c: char| c == ';' || c == '\'' || c.is_control(), " ");
+    }
+    Vec::from_iter(label.split_whitespace()).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_have_no_ids_and_nothing_that_ends_a_list() {
+        assert_eq!(label("send/page-17"), "send/page-*");
+        assert_eq!(label("/v1/add/9f3c-é"), "/v1/add/*-é");
+        assert_eq!(label(" it's;\n done "), "it s done");
+    }
+}
