@@ -266,17 +266,18 @@ impl Faults {
                 add(Kind::Clock, node, 0, random.between(1, MAX_CLOCK_ERROR_MS));
             }
         }
-        for (kind, share, millis) in [
-            (Kind::Move, 0.4, 500),
-            (Kind::SlowDisk, 0.15, 1_000),
-            (Kind::FullDisk, 0.1, 2_000),
+        // A move comes late, when fewer aimed crashes erase what its node remembers.
+        for (kind, share, from, millis) in [
+            (Kind::Move, 0.8, half, 800),
+            (Kind::SlowDisk, 0.15, 0, 1_000),
+            (Kind::FullDisk, 0.1, 0, 2_000),
         ] {
             if random.chance(share) {
                 let node = &nodes[random.below(nodes.len() as u64) as usize];
                 add(
                     kind,
                     node,
-                    random.below(half),
+                    random.between(from, half * 3 / 2),
                     random.between(millis, 2 * millis),
                 );
             }

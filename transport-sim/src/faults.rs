@@ -1,9 +1,10 @@
 //! Random faults and the loss of a zone, for tests of users' services.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use funk::health::Effect;
 use funk::ids::NodeId;
 
 use crate::cluster::{Disk, SimCluster};
@@ -16,6 +17,8 @@ const FULL_DISK_BYTES: usize = 1 << 30;
 const FULL_DISK_FREE_BYTES: usize = 12 << 20;
 /// How long the nodes may take to learn that a disk has room again.
 const FULL_DISK_RECOVERY: Duration = Duration::from_secs(3);
+/// How long one attempt may take to drain a node, or to undo that.
+const CORDON_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What the faults so far have left to undo.
 #[derive(Default)]
@@ -227,7 +230,7 @@ impl SimCluster {
             Kind::Leave => |sim, name| {
                 sim.spawn(name, |cluster| async move { cluster.leave().await });
             },
-            Kind::Move => |sim, name| sim.refuse_shards(name, true),
+            Kind::Move => Self::drain,
             Kind::SlowDisk => |sim, name| sim.slow_down_disk(name, SLOW_FSYNC),
             Kind::FullDisk => |sim, name| {
                 let disk = sim.disk(name).expect("the node exists");
@@ -266,19 +269,42 @@ impl SimCluster {
     fn undo(&mut self, kind: Kind, name: &NodeId) {
         match kind {
             Kind::Pause => self.simulation().resume(name),
-            Kind::Move => self.refuse_shards(name, false),
+            Kind::Move => self.uncordon(name.clone(), Arc::default()),
             Kind::SlowDisk => self.slow_down_disk(name, Duration::ZERO),
             Kind::FullDisk => self.disk(name).expect("the node exists").mend(),
             _ => self.come_back(name),
         }
     }
 
-    /// Unlike a drain, a condition needs no quorum to be lifted.
-    fn refuse_shards(&self, name: &NodeId, refuses: bool) {
-        let reason = refuses.then(|| "a simulated fault moves its shards".to_owned());
-        self.spawn(name, |node| async move {
-            node.set_condition("simulated-move", Effect::NoShards, reason);
+    /// Does nothing without a leader. A drain that is committed continues after the timeout.
+    fn drain(&mut self, name: &NodeId) {
+        let Some(leader) = self.leader() else { return };
+        let (name, deadline) = (name.clone(), self.elapsed() + CORDON_TIMEOUT);
+        self.spawn(&leader, |leader| async move {
+            // A leader that was paused meanwhile might drain the node after the fault has ended.
+            if turmoil::sim_elapsed() < Some(deadline) {
+                leader
+                    .environment()
+                    .timeout(CORDON_TIMEOUT, leader.drain(&name))
+                    .await;
+            }
         });
+    }
+
+    /// Repeats until it has succeeded, because a drain survives crashes.
+    fn uncordon(&mut self, name: NodeId, is_done: Arc<AtomicBool>) {
+        if is_done.load(Ordering::Relaxed) {
+            return;
+        }
+        if let Some(leader) = self.leader() {
+            let (name, is_done) = (name.clone(), is_done.clone());
+            self.spawn(&leader, |leader| async move {
+                is_done.fetch_or(leader.uncordon(&name).await.is_ok(), Ordering::Relaxed);
+            });
+        }
+        let next = self.elapsed() + CORDON_TIMEOUT;
+        self.faults.until = self.faults.until.max(next);
+        self.at(next, |sim| sim.uncordon(name, is_done));
     }
 
     /// Cuts all links between those that are on one side and the others, for a while.

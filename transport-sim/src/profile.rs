@@ -5,9 +5,20 @@ use std::sync::Once;
 
 const WARNING: &str = r#"warning: funk-sim is not optimised, so simulations are slow. Add this to the Cargo.toml of your workspace:
 
-[profile.test.package."*"]
-opt-level = 2
-debug-assertions = false
+[profile.test]
+lto = "off"
+
+[profile.test.package]
+"*" = { debug = false, debug-assertions = false, overflow-checks = false, incremental = false, codegen-units = 1 }
+bytes.opt-level = 2
+funk.opt-level = 2
+funk-sim.opt-level = 2
+parking_lot.opt-level = 2
+redb.opt-level = 2
+tokio.opt-level = 2
+tracing.opt-level = 2
+tracing-core.opt-level = 2
+turmoil.opt-level = 2
 "#;
 
 /// Warns once in a process. This crate's level stands for those of the others, which it cannot see.

@@ -76,8 +76,8 @@ pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<
             return Ok(run.sim.fingerprint() ^ lock(&run.balancer).responses.finish());
         }
         run.serve_test(&mut control);
-        // Skips and the final checks have limits of their own.
-        if !control.is_stable || control.skips == 0 && !control.has_test_ended {
+        // Skips, settling and the final checks have limits of their own.
+        if !control.is_stable || control.aiming == 0 && !control.has_test_ended {
             time_left = time_left.checked_sub(TICK).ok_or_else(|| {
                 run.failure(format!("the test has not ended {TEST_TIMEOUT:?} after the faults; to pass a long time, use `skip` in place of `sleep`"))
             })?;
@@ -222,7 +222,7 @@ impl Run {
             && self.sim.is_operational();
         let has_just_healed = control.is_stable && !std::mem::replace(&mut control.is_healed, true);
         if control.is_healed {
-            self.sim.allow_aimed_faults(control.skips > 0);
+            self.sim.allow_aimed_faults(control.aiming > 0);
             lock(&self.balancer).may_have_full_disk = false;
         }
         let jump = control.skipped - std::mem::replace(&mut self.skipped, control.skipped);

@@ -38,8 +38,8 @@ pub(super) struct Control {
     pub(super) shards: u32,
     /// How far the test wants the wall clocks advanced, in total.
     pub(super) skipped: Duration,
-    /// How many calls of [`TestCluster::skip`] are running.
-    pub(super) skips: usize,
+    /// How many calls of [`TestCluster::skip`] and [`TestCluster::settle`] are running. Faults are aimed during those too.
+    pub(super) aiming: usize,
     pub(super) has_test_ended: bool,
     /// The result of the checks that follow the test.
     pub(super) verdict: Option<Result<(), String>>,
@@ -91,13 +91,14 @@ impl TestCluster {
 
     /// [Heals](Self::heal), and waits until the timers, messages and jobs that are due have run, with the retries of jobs and messages.
     ///
-    /// It waits at most 10 s for one attempt of a job, 40 s for a retry, and a minute in all.
+    /// Faults are aimed at that work too. It waits at most 10 s for one attempt of a job, 40 s for a retry, and a minute in all.
     pub async fn settle(&self) {
         self.heal().await;
+        let _aiming = Aiming::begin(&self.control);
         self.await_due(MAX_AWAITED_BACKOFF).await;
     }
 
-    /// [Heals](Self::heal), and advances the wall clocks to `duration` after the call. A day takes no longer than a minute.
+    /// [Heals](Self::heal), and advances the wall clocks to `duration` after the call. Time in which nothing is due costs nothing.
     ///
     /// It stops wherever a timer, a delayed message or a job is due, and lets that run under aimed faults. After 1,000 stops it takes
     /// long strides, so timers then fire late. Monotonic clocks and tokio's timers do not advance.
@@ -117,7 +118,7 @@ impl TestCluster {
         let passed =
             self.environment.now().since(begun) + lock(&self.control).skipped - skipped_before;
         let end = self.wall() + duration.saturating_sub(passed);
-        let _skipping = Skipping::begin(&self.control);
+        let _aiming = Aiming::begin(&self.control);
         let mut least = MIN_JUMP;
         for stop in 0.. {
             self.await_due(Duration::ZERO).await;
@@ -167,6 +168,7 @@ impl TestCluster {
                 .due(now + backoff)
                 .await
                 .is_some_and(|due| !self.must_wait(due, now))
+                && lock(&self.control).is_stable
             {
                 return;
             }
@@ -205,18 +207,18 @@ impl TestCluster {
     }
 }
 
-/// Counts a skip until it ends or is cancelled.
-struct Skipping<'a>(&'a Mutex<Control>);
+/// Counts such a call until it ends or is cancelled.
+struct Aiming<'a>(&'a Mutex<Control>);
 
-impl<'a> Skipping<'a> {
+impl<'a> Aiming<'a> {
     fn begin(control: &'a Mutex<Control>) -> Self {
-        lock(control).skips += 1;
+        lock(control).aiming += 1;
         Self(control)
     }
 }
 
-impl Drop for Skipping<'_> {
+impl Drop for Aiming<'_> {
     fn drop(&mut self) {
-        lock(self.0).skips -= 1;
+        lock(self.0).aiming -= 1;
     }
 }

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::routing::get;
 use funk_cluster::sim::{Check, Report, SimCluster, SimulationConfig};
 use funk_cluster::{App, Entities, EntityClient, Kind, key, sometimes};
-use funk_harness::browser::{Page, browser};
+use funk_harness::browser::{Page, browser, word_with};
 
 use crate::aimed_faults::{Runs, chain, under};
 use crate::verdicts::{Note, assert_has, calm, post_once};
@@ -57,7 +57,11 @@ async fn the_page_has_a_lane_for_each_node_and_filters_by_key() {
         return;
     };
     let path = double_charge().timeline.unwrap().with_extension("html");
-    let mut page = Page::open(&browser, &format!("file://{}", path.display())).await;
+    let mut page = Page::open(
+        word_with(&browser, "ws://"),
+        &format!("file://{}", path.display()),
+    )
+    .await;
     let shows =
         |text: &str| format!("document.querySelector('tbody').innerText.includes({text:?})");
     page.until(&format!(

@@ -23,21 +23,23 @@ const MAX_CHOSEN: usize = 24;
 /// How long a handler waits for its shard to move. Timers and messages are cut off after 250 ms.
 const MOVE_HOLD: Duration = Duration::from_millis(400);
 /// Crashes come most often, because they lose the most.
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 6] = [
     Kind::Kill,
     Kind::Kill,
     Kind::Kill,
     Kind::Kill,
     Kind::PowerCut,
     Kind::Pause,
-    Kind::Pause,
-    Kind::Move,
 ];
+/// Every fourth seed aims no crash, because a crash erases the stale memory of a node.
+const KINDS_WITHOUT_CRASH: [Kind; 2] = [Kind::Pause, Kind::Move];
 
 /// Where in a handler a moment is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
     During,
+    /// A step's action has begun, and waits for something outside.
+    DuringAction,
     /// The first handler of a key on its new owner.
     AfterMove,
     /// A step's action has succeeded, and its result is not stored yet.
@@ -53,9 +55,10 @@ impl Phase {
     fn describe(self) -> (&'static str, f64) {
         match self {
             Self::During => ("during", 0.05),
+            Self::DuringAction => ("during", 0.6),
             Self::AfterMove => ("after-move", 0.05),
-            Self::AfterAction => ("after-action", 0.5),
-            Self::BeforeCommit => ("before-commit", 0.4),
+            Self::AfterAction => ("after-action", 0.6),
+            Self::BeforeCommit => ("before-commit", 0.5),
             Self::AfterCommit => ("after-commit", 0.1),
             Self::Marked => ("moment", 0.7),
         }
@@ -131,7 +134,11 @@ impl Aim {
         if u64::from(target.visit) < random.pick(&[1, 1, 1, 1, 1, 2, 3, 6]) {
             return None;
         }
-        let kind = random.pick(&KINDS);
+        let kind = random.pick(if self.seed? % 4 == 3 {
+            &KINDS_WITHOUT_CRASH
+        } else {
+            &KINDS
+        });
         let millis = match kind {
             // Long enough for another node to take over.
             Kind::Pause | Kind::Move => random.between(600, 1_200),

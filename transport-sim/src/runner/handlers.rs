@@ -66,6 +66,11 @@ impl Recording {
         if let Some(previous) = &moved_from {
             text += &format!("; the key has moved from {previous}");
         }
+        let phase = match (moved_from, activity.handler.source) {
+            (_, Source::Step) => Phase::DuringAction,
+            (Some(_), _) => Phase::AfterMove,
+            (None, _) => Phase::During,
+        };
         let running = Running {
             activity,
             node,
@@ -77,10 +82,7 @@ impl Recording {
         let number = self.handlers.begun;
         self.handlers.running.insert(number, running);
         // The handler is not held, so the fault finds it where it first waits.
-        self.visit(
-            number,
-            moved_from.map_or(Phase::During, |_| Phase::AfterMove),
-        );
+        self.visit(number, phase);
         Some(number)
     }
 

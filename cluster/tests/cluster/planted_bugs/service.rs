@@ -16,7 +16,6 @@ pub(super) const HOLD: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Bug {
-    None,
     StepWithoutIdempotencyKey,
     UpdateInPlaceOfUpdateOnce,
     CompensationTrustsResult,
@@ -28,6 +27,9 @@ pub(super) enum Bug {
     MessageDeduplicatedOutside,
     TimerRejectsItsOwnRepeat,
 }
+
+/// Those that are switched on.
+pub(super) type Bugs = Vec<Bug>;
 
 #[derive(Default, Clone, Serialize, Deserialize)]
 pub(super) struct Booking {
@@ -52,7 +54,7 @@ impl Message for Sell {
 /// The prices that one node has seen.
 type Cache = Arc<Mutex<BTreeMap<String, usize>>>;
 
-pub(super) fn app(outside: &Outside, bug: Bug) -> App {
+pub(super) fn app(outside: &Outside, bugs: Bugs) -> App {
     let routes = Router::new()
         .route(
             "/bookings/{id}",
@@ -72,18 +74,18 @@ pub(super) fn app(outside: &Outside, bug: Bug) -> App {
         .on_job_failed(return_deposit);
     App::new(key::path_segment(1), routes)
         .dependency(outside.clone())
-        .dependency(bug)
+        .dependency(bugs)
         .kind(bookings)
         .kind(Kind::new("show").on(sell))
 }
 
 async fn hold(Path(id): Path<String>, mut booking: Entity<Booking>) {
-    let (outside, bug): (Outside, Bug) = (booking.dependency(), booking.dependency());
+    let (outside, bugs): (Outside, Bugs) = (booking.dependency(), booking.dependency());
     booking.set_timer("expire", HOLD);
     booking.start_job_with("deposit", RetryPolicy::default().attempts(1));
     outside
         .mails
-        .call(&id, (bug != Bug::EffectInRequest).then_some(&id))
+        .call(&id, (!bugs.contains(&Bug::EffectInRequest)).then_some(&id))
         .await;
 }
 
@@ -103,9 +105,12 @@ async fn take_deposit(job: Job<Booking>) -> Result<(), BoxError> {
 }
 
 async fn return_deposit(job: Job<Booking>, _reason: String) -> Result<(), BoxError> {
-    let step = match job.dependency() {
-        Bug::CompensationTrustsResult => job.result("block").await?,
-        _ => job.begun("block").await?,
+    let step = match job
+        .dependency::<Bugs>()
+        .contains(&Bug::CompensationTrustsResult)
+    {
+        true => job.result("block").await?,
+        false => job.begun("block").await?,
     };
     step.inspect(|step| job.dependency::<Outside>().deposits.undo(step));
     Ok(())
@@ -115,7 +120,10 @@ async fn pay(Path(id): Path<String>, mut booking: Entity<Booking>, show: String)
     booking.cancel_timer("expire");
     booking.start_job("fulfil");
     booking.send(show, Sell(id.clone()));
-    if booking.dependency::<Bug>() == Bug::TaskInPlaceOfJob {
+    if booking
+        .dependency::<Bugs>()
+        .contains(&Bug::TaskInPlaceOfJob)
+    {
         let outside: Outside = booking.dependency();
         tokio::spawn(async move { send_invoice(&outside, &id).await });
     }
@@ -128,51 +136,49 @@ async fn send_invoice(outside: &Outside, id: &str) {
 }
 
 async fn fulfil(job: Job<Booking>) -> Result<(), BoxError> {
-    let (outside, bug): (Outside, Bug) = (job.dependency(), job.dependency());
+    let (outside, bugs): (Outside, Bugs) = (job.dependency(), job.dependency());
     let id = str::from_utf8(job.key())?;
     job.step("charge", async |step| {
-        let key = (bug != Bug::StepWithoutIdempotencyKey).then_some(&*step);
+        let key = (!bugs.contains(&Bug::StepWithoutIdempotencyKey)).then_some(&*step);
         Ok::<_, BoxError>(outside.charges.call(id, key).await)
     })
     .await?;
     job.step("print", async |step| {
         // Whoever has the lock is printing this ticket.
-        if let Some(_guard) = outside
-            .locks
-            .try_lock(id, (bug != Bug::DestructorReleasesLock).then_some(&step))
-        {
+        if let Some(_guard) = outside.locks.try_lock(
+            id,
+            (!bugs.contains(&Bug::DestructorReleasesLock)).then_some(&step),
+        ) {
             outside.tickets.call(id, Some(&step)).await;
         }
         Ok::<_, BoxError>(())
     })
     .await?;
-    if bug != Bug::TaskInPlaceOfJob {
+    if !bugs.contains(&Bug::TaskInPlaceOfJob) {
         send_invoice(&outside, id).await;
     }
     let reward = |booking: &mut Entity<Booking>| {
         booking.points += 1;
         Ok(())
     };
-    match bug {
-        Bug::UpdateInPlaceOfUpdateOnce => {
-            job.update(async |mut booking| reward(&mut booking)).await
-        }
-        _ => job.update_once("reward", reward).await,
+    match bugs.contains(&Bug::UpdateInPlaceOfUpdateOnce) {
+        true => job.update(async |mut booking| reward(&mut booking)).await,
+        false => job.update_once("reward", reward).await,
     }
 }
 
 async fn sell(mut show: Entity<Show>, Sell(id): Sell) {
-    let (outside, bug): (Outside, Bug) = (show.dependency(), show.dependency());
+    let (outside, bugs): (Outside, Bugs) = (show.dependency(), show.dependency());
     let is_new = outside.ledger.call(&id, Some(&id)).await;
-    if is_new || bug != Bug::MessageDeduplicatedOutside {
+    if is_new || !bugs.contains(&Bug::MessageDeduplicatedOutside) {
         show.sold.push(id);
     }
 }
 
 async fn expire(mut booking: Entity<Booking>, _timer: String) -> Result<(), BoxError> {
-    let (outside, bug): (Outside, Bug) = (booking.dependency(), booking.dependency());
+    let (outside, bugs): (Outside, Bugs) = (booking.dependency(), booking.dependency());
     let id = str::from_utf8(booking.key())?;
-    if !outside.resale.call(id, Some(id)).await && bug == Bug::TimerRejectsItsOwnRepeat {
+    if !outside.resale.call(id, Some(id)).await && bugs.contains(&Bug::TimerRejectsItsOwnRepeat) {
         return Err("the seat is on sale already".into());
     }
     booking.delete();
@@ -186,7 +192,7 @@ async fn set_price(
     Json(price): Json<usize>,
 ) -> Json<usize> {
     let now = Some(show.now());
-    if now >= show.priced_at || show.dependency::<Bug>() != Bug::OrderingByClock {
+    if now >= show.priced_at || !show.dependency::<Bugs>().contains(&Bug::OrderingByClock) {
         (show.price, show.priced_at) = (price, now);
     }
     cache.lock().unwrap().insert(name, show.price);
@@ -198,8 +204,8 @@ async fn price(
     State(cache): State<Cache>,
     show: Entity<Show>,
 ) -> Json<usize> {
-    Json(match show.dependency() {
-        Bug::StaleCache => *cache.lock().unwrap().entry(name).or_insert(show.price),
-        _ => show.price,
+    Json(match show.dependency::<Bugs>().contains(&Bug::StaleCache) {
+        true => *cache.lock().unwrap().entry(name).or_insert(show.price),
+        false => show.price,
     })
 }
