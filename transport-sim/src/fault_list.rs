@@ -205,7 +205,7 @@ impl FromStr for Fault {
             })
         };
         parse()
-            .ok_or_else(|| format!("{text:?} is not a fault such as `kill n2 at 1200ms for 800ms` or `kill at moment paid #1 for 80ms`"))
+            .ok_or_else(|| format!("{text:?} is not a fault such as `kill n2 at 1200ms for 800ms` or `kill at moment paid #1 for 80ms`, with all times in `ms`"))
     }
 }
 
@@ -261,7 +261,7 @@ impl Faults {
                 target: None,
             });
         };
-        if random.chance(0.6) {
+        if random.chance(0.85) {
             for node in nodes {
                 add(Kind::Clock, node, 0, random.between(1, MAX_CLOCK_ERROR_MS));
             }

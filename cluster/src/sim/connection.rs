@@ -11,6 +11,7 @@ use funk::NodeId;
 use funk::runtime::Environment;
 use funk_http::Sharded;
 use funk_sim::Random;
+use funk_sim::runner::note;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use tokio::sync::mpsc::{self, error::TryRecvError};
@@ -22,6 +23,8 @@ use super::lock;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A server waits for a client that has not read so many parts.
 const MAX_UNREAD_PARTS: usize = 256;
+/// Of each part of a response, in the timeline.
+const MAX_NOTED_BYTES: usize = 100;
 
 type Server = mpsc::UnboundedSender<(Request<Body>, mpsc::Sender<Part>)>;
 
@@ -85,6 +88,8 @@ async fn respond(service: Sharded, request: Request<Body>, client: mpsc::Sender<
 /// The client's side of one request.
 pub(super) struct Connection {
     pub(super) node: NodeId,
+    /// Its method and path.
+    request: String,
     balancer: Arc<Mutex<Balancer>>,
     server: Server,
     in_flight: mpsc::Receiver<Part>,
@@ -100,10 +105,12 @@ impl Connection {
         let chosen = random.below(servers.len() as u64) as usize;
         let (node, server) = servers.iter().nth(chosen)?;
         let (client, in_flight) = mpsc::channel(MAX_UNREAD_PARTS);
+        let line = format!("{} {}", request.method(), request.uri());
         // If the node has just stopped, the connection is broken.
         let _ = server.send((request, client));
         Some(Self {
             node: node.clone(),
+            request: line,
             balancer: balancer.clone(),
             server: server.clone(),
             in_flight,
@@ -135,6 +142,13 @@ impl Connection {
                 && let Some(bytes) = frame.data_ref()
             {
                 balancer.responses.write(bytes);
+                // With the hash, two runs whose responses differ do so in this line.
+                let start = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NOTED_BYTES)]);
+                note(format_args!(
+                    "{}: {start:?} (hash {:04x})",
+                    self.request,
+                    balancer.responses.finish() as u16
+                ));
             }
             self.received.push_back(part);
         }

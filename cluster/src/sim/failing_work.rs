@@ -11,6 +11,8 @@ use super::{TestCluster, lock};
 
 /// Work that fails so many more times is taken to fail for ever. A mock that fails every other call does that once in a million.
 const MAX_RETRIES: u32 = 20;
+/// How long work may run after the test. A job that outlasts this gets only a warning, because some are meant to.
+const MAX_WAIT: Duration = Duration::from_secs(15);
 /// How often a build of an index is looked at, and how long it may take.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const INDEX_POLLS: u32 = 60;
@@ -49,7 +51,7 @@ type Found = Result<Option<(&'static str, String)>, Error>;
 async fn find_in_retries(cluster: &TestCluster, is_allowed: &dyn Fn(&str) -> bool) -> Found {
     let mut first_counts = BTreeMap::new();
     for _ in 0..3 * MAX_RETRIES {
-        cluster.await_due(Duration::ZERO).await;
+        cluster.await_due(MAX_WAIT).await;
         let mut last_retry_ms = None;
         for Failing {
             work,

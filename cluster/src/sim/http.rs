@@ -48,12 +48,12 @@ impl fmt::Debug for HttpClient {
 pub struct HttpError {
     /// Whether an attempt may have been executed.
     pub may_be_executed: bool,
-    reason: &'static str,
+    reason: String,
 }
 
 impl fmt::Display for HttpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.reason)
+        f.write_str(&self.reason)
     }
 }
 
@@ -140,7 +140,8 @@ impl HttpClient {
             .unwrap_or(Err(Failed::IN_DOUBT))
             .map_err(|failed| HttpError {
                 may_be_executed: failed.may_be_executed,
-                reason: "a request with a streamed body got no response, and cannot be retried",
+                reason: "a request with a streamed body got no response, and cannot be retried"
+                    .to_owned(),
             })
     }
 
@@ -160,10 +161,12 @@ impl HttpClient {
         let environment = &self.environment;
         let deadline = environment.now() + self.timeout;
         let (mut backoff, mut may_be_executed) = (FIRST_BACKOFF, false);
+        let mut last_status = "none".to_owned();
         while environment.now() < deadline {
             let remaining = deadline.since(environment.now());
             let attempt = environment.timeout(remaining, async {
                 let response = self.open(request.clone().map(Body::from)).await?;
+                last_status = response.status().to_string();
                 if self.is_retried(&response) {
                     return Err(Failed::from_headers(response.headers()));
                 }
@@ -183,7 +186,10 @@ impl HttpClient {
         }
         Err(HttpError {
             may_be_executed,
-            reason: "the request timed out, after any retries",
+            reason: format!(
+                "the request timed out after {:?}; the last response was {last_status}",
+                self.timeout
+            ),
         })
     }
 
@@ -281,7 +287,7 @@ impl BodyStream {
                 note(format_args!("the connection to {} broke", connection.node));
                 Err(HttpError {
                     may_be_executed: true,
-                    reason: "the connection broke during the response",
+                    reason: "the connection broke during the response".to_owned(),
                 })
             }
         }

@@ -16,7 +16,7 @@ use futures_util::future::LocalBoxFuture;
 use super::connection::Balancer;
 use super::http::HttpClient;
 use super::rollout::Rollout;
-use super::test_cluster::{Control, TestCluster};
+use super::test_cluster::{Control, TestCluster, date};
 use super::{TICK, failing_work, lock};
 use crate::App;
 
@@ -176,7 +176,7 @@ impl Run {
                 control,
             };
             async move {
-                note("the test begins");
+                note(format_args!("the test begins at {}", date(cluster.wall())));
                 test(cluster.clone()).await;
                 note("the test has ended");
                 lock(&cluster.control).has_test_ended = true;
@@ -227,10 +227,6 @@ impl Run {
         }
         let jump = control.skipped - std::mem::replace(&mut self.skipped, control.skipped);
         if !jump.is_zero() {
-            note(format_args!(
-                "the clocks skip {jump:.1?}, {:.1?} in all",
-                self.skipped
-            ));
             self.sim.simulation().advance_wall_clocks(|_| jump);
         }
         // The end of the faults has stepped the clocks too.

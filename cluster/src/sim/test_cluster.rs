@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use funk::NodeId;
 use funk::runtime::Environment;
-use funk_sim::runner::note;
+use funk_sim::runner::{note, note_skip, running_handlers, warn};
 use funk_state::EntityClient;
 use funk_state::internal::time::{DueWork, TimeControl};
 
@@ -14,17 +14,21 @@ use super::http::HttpClient;
 use super::{TICK, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A job that has run for so long may never end, so nothing waits for it any longer.
-const MAX_JOB_WAIT: Duration = Duration::from_secs(10);
-/// Ends a wait for work that keeps causing more work.
-const MAX_SETTLING: Duration = Duration::from_secs(60);
-/// Longer than the backoff of a job that has crashed five times.
-const MAX_AWAITED_BACKOFF: Duration = Duration::from_secs(41);
+/// How long a test waits for work that is due. A job may never end, and work may keep causing more.
+const MAX_WAIT: Duration = Duration::from_secs(120);
+/// A longer backoff is skipped.
+const MAX_AWAITED_BACKOFF: Duration = Duration::from_secs(3);
+/// How far [`TestCluster::settle`] follows retries: beyond the longest default backoff.
+const SETTLING_HORIZON: Duration = Duration::from_secs(400);
+/// The same at the end of a skip: beyond the backoff of a job that has crashed five times.
+const SKIPPING_HORIZON: Duration = Duration::from_secs(41);
 /// Timers that are due within this time share one stop of a skip.
 const MIN_JUMP: Duration = Duration::from_secs(1);
 /// After so many stops, a skip covers its remaining time in [`LAST_JUMPS`].
 const MAX_STOPS: u32 = 1_000;
 const LAST_JUMPS: u32 = 20;
+/// After so many waits of [`MAX_WAIT`], a skip covers its remaining time at once.
+const MAX_LONG_WAITS: u32 = 3;
 /// The clocks count nanoseconds in 64 bits.
 const MAX_SKIPPED: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -43,8 +47,8 @@ pub(super) struct Control {
     pub(super) has_test_ended: bool,
     /// The result of the checks that follow the test.
     pub(super) verdict: Option<Result<(), String>>,
-    /// How long each piece of work has been waited for.
-    waited: BTreeMap<DueWork, Duration>,
+    /// The work that a wait has given up on.
+    endless: BTreeSet<DueWork>,
 }
 
 /// The simulated cluster, as the test of [`check`](super::check) sees it. Cheap to clone.
@@ -91,11 +95,14 @@ impl TestCluster {
 
     /// [Heals](Self::heal), and waits until the timers, messages and jobs that are due have run, with the retries of jobs and messages.
     ///
-    /// Faults are aimed at that work too. It waits at most 10 s for one attempt of a job, 40 s for a retry, and a minute in all.
+    /// Faults are aimed at that work too. It waits two minutes for work that runs, and skips backoffs for up to 400 s. If work is left
+    /// then, the summary or the report has a warning.
     pub async fn settle(&self) {
         self.heal().await;
         let _aiming = Aiming::begin(&self.control);
-        self.await_due(MAX_AWAITED_BACKOFF).await;
+        if !self.await_retries(SETTLING_HORIZON).await {
+            warn("`settle` has returned while a job or a message waited for a retry");
+        }
     }
 
     /// [Heals](Self::heal), and advances the wall clocks to `duration` after the call. Time in which nothing is due costs nothing.
@@ -119,16 +126,22 @@ impl TestCluster {
             self.environment.now().since(begun) + lock(&self.control).skipped - skipped_before;
         let end = self.wall() + duration.saturating_sub(passed);
         let _aiming = Aiming::begin(&self.control);
-        let mut least = MIN_JUMP;
+        let (mut least, mut long_waits) = (MIN_JUMP, 0);
         for stop in 0.. {
-            self.await_due(Duration::ZERO).await;
+            let begun = self.environment.now();
+            self.await_due(MAX_WAIT).await;
+            // Work that never lets up would cost that wait at each stop.
+            long_waits += u32::from(self.environment.now().since(begun) >= MAX_WAIT);
+            if long_waits == MAX_LONG_WAITS {
+                least = duration;
+            }
             let due = self.due(end).await.unwrap_or_default();
             let now = self.wall();
             if now >= end {
                 break;
             }
             if stop == MAX_STOPS {
-                note("the skip has stopped too often, so further timers fire late");
+                warn("a skip has stopped 1,000 times, so further timers have fired late");
                 least = least.max((end - now) / LAST_JUMPS);
             }
             let next = due
@@ -138,7 +151,7 @@ impl TestCluster {
             self.jump_to(next.unwrap_or(end).max(now + least).min(end))
                 .await;
         }
-        self.await_due(MAX_AWAITED_BACKOFF).await;
+        self.await_retries(SKIPPING_HORIZON).await;
     }
 
     /// Since 1970.
@@ -154,42 +167,50 @@ impl TestCluster {
             .as_nanos()
             .div_ceil(1_000_000);
         lock(&self.control).skipped += Duration::from_millis(millis as u64);
+        note_skip(format_args!("the clocks skip to {}", date(wall)));
         self.sleep(2 * TICK).await;
     }
 
-    /// Waits until no work is due, and no retry within `backoff`.
-    pub(super) async fn await_due(&self, backoff: Duration) {
-        for _ in 0..MAX_SETTLING.as_millis() / POLL_INTERVAL.as_millis() {
-            while !lock(&self.control).is_stable {
-                self.sleep(TICK).await;
+    /// Lets the work that is due run, and the retries within `horizon`. Returns whether no retry is left.
+    async fn await_retries(&self, horizon: Duration) -> bool {
+        let end = self.wall() + horizon;
+        loop {
+            let now = self.await_due(MAX_WAIT).await;
+            let due = self.due(now + MAX_SKIPPED).await.unwrap_or_default();
+            let Some(retry) = due.iter().find(|work| work.has_begun && work.at > now) else {
+                return true;
+            };
+            match retry.at - now {
+                _ if retry.at > end => return false,
+                backoff if backoff <= MAX_AWAITED_BACKOFF => self.sleep(backoff).await,
+                _ => self.jump_to(retry.at).await,
             }
-            let now = self.wall() + TICK;
-            if self
-                .due(now + backoff)
-                .await
-                .is_some_and(|due| !self.must_wait(due, now))
-                && lock(&self.control).is_stable
-            {
-                return;
-            }
-            self.sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn must_wait(&self, due: BTreeSet<DueWork>, now: Duration) -> bool {
-        let waited = &mut lock(&self.control).waited;
-        waited.retain(|work, _| due.contains(work));
-        let mut must_wait = false;
-        for work in due {
-            if work.at > now {
-                must_wait |= work.has_begun;
-            } else {
-                let waited = waited.entry(work).or_default();
-                *waited += POLL_INTERVAL;
-                must_wait |= *waited < MAX_JOB_WAIT;
+    /// Waits until the cluster is stable and no work is due, and returns that time. It warns of work that outlasts `timeout`.
+    pub(super) async fn await_due(&self, timeout: Duration) -> Duration {
+        let deadline = self.environment.now() + timeout;
+        loop {
+            let now = self.wall() + TICK;
+            let is_stable = || lock(&self.control).is_stable;
+            if is_stable() {
+                let due = self.due(now).await;
+                let is_late = self.environment.now() >= deadline;
+                if is_late {
+                    warn(&format!(
+                        "work was still due after a wait of {timeout:?}: {}",
+                        running_handlers().join(", ")
+                    ));
+                    lock(&self.control).endless = due.clone().unwrap_or_default();
+                }
+                let is_done = due.is_some_and(|due| due.is_subset(&lock(&self.control).endless));
+                if is_late || is_done && is_stable() {
+                    return now;
+                }
             }
+            self.sleep(POLL_INTERVAL).await;
         }
-        must_wait
     }
 
     /// Asks all nodes, because only the leader's copy of the store has each commit at once.
@@ -199,12 +220,17 @@ impl TestCluster {
         for node in nodes.values() {
             due.extend(
                 self.environment
-                    .timeout(MAX_JOB_WAIT, node.due(until))
+                    .timeout(MAX_WAIT, node.due(until))
                     .await??,
             );
         }
         Some(due)
     }
+}
+
+/// A time since 1970, in UTC.
+pub(super) fn date(wall: Duration) -> jiff::Timestamp {
+    jiff::Timestamp::from_second(wall.as_secs() as i64).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// Counts such a call until it ends or is cancelled.

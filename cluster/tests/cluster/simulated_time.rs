@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use funk_cluster::sim::Check;
-use funk_cluster::{BoxError, Entity, Kind, Repeat};
+use funk_cluster::{BoxError, Entity, Kind, Repeat, RetryPolicy};
 
 use crate::aimed_faults::under;
-use crate::verdicts::{Note, calm, numbers, post_once};
+use crate::verdicts::{Note, assert_has, calm, numbers, post_once};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -118,4 +118,50 @@ fn a_skip_stops_for_each_cron_time_sleep_and_delayed_message() {
         },
     );
     assert!(outcome.unwrap().simulated < MINUTE / 3);
+}
+
+#[test]
+fn settling_follows_long_backoffs_and_warns_of_what_is_left() {
+    let app = |_: &()| {
+        let kind = Kind::new("k").on_job(async |job| match job.attempt() {
+            ..3 => Err("not yet".into()),
+            _ => job.update(|it| count(it, String::new())).await,
+        });
+        numbers(kind, |it| {
+            it.start_job_with("j", RetryPolicy::default().backoff(4 * MINUTE))
+        })
+    };
+    let outcome = under("kill at moment misspelt #1 for 1ms")
+        .allow_differences()
+        .explore(
+            || (),
+            app,
+            async |cluster, _| {
+                post_once(cluster, &()).await;
+                for done in ["0", "1"] {
+                    cluster.settle().await;
+                    assert_eq!(cluster.http().get("/ann").await.body(), done);
+                }
+            },
+        );
+    let summary = outcome.unwrap().to_string();
+    assert_has(&summary, "warning: `settle` has returned");
+    assert_has(&summary, "misspelt #1 for 1ms` did not happen");
+}
+
+#[test]
+fn a_job_that_never_ends_gets_a_warning() {
+    let app = |_: &()| {
+        numbers(Kind::new("k").on_job(|_| std::future::pending()), |it| {
+            it.start_job("stuck")
+        })
+    };
+    let summary = calm()
+        .allow_differences()
+        .explore(|| (), app, post_once)
+        .unwrap();
+    assert_has(
+        &summary.to_string(),
+        "still due after a wait of 15s: job k/stuck",
+    );
 }

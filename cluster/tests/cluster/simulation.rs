@@ -232,7 +232,11 @@ fn a_run_that_does_not_repeat_fails() {
         app,
         async |cluster, _| drop(cluster.http().post("/", "").await),
     );
-    assert!(report.unwrap_err().failure.reason.contains("HashMap"));
+    let reason = report.unwrap_err().failure.reason;
+    assert!(
+        reason.contains("HashMap") && reason.contains("POST /: \""),
+        "{reason}"
+    );
 }
 
 #[test]

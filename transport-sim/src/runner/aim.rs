@@ -55,10 +55,10 @@ impl Phase {
     fn describe(self) -> (&'static str, f64) {
         match self {
             Self::During => ("during", 0.05),
-            Self::DuringAction => ("during", 0.6),
+            Self::DuringAction => ("during", 0.8),
             Self::AfterMove => ("after-move", 0.05),
             Self::AfterAction => ("after-action", 0.6),
-            Self::BeforeCommit => ("before-commit", 0.5),
+            Self::BeforeCommit => ("before-commit", 0.6),
             Self::AfterCommit => ("after-commit", 0.1),
             Self::Marked => ("moment", 0.7),
         }
@@ -112,6 +112,20 @@ impl Aim {
         fault.nodes = vec![node];
         self.due.push(fault.clone());
         Some(fault)
+    }
+
+    /// Describes the planned faults whose moments have not come.
+    pub(super) fn missed(&self) -> impl Iterator<Item = String> {
+        let is_missed = |target: &Target| {
+            self.visits
+                .get(&target.moment)
+                .is_none_or(|visits| *visits < target.visit)
+        };
+        let missed = self
+            .planned
+            .iter()
+            .filter(move |fault| fault.target.as_ref().is_some_and(is_missed));
+        missed.map(|fault| format!("`{fault}` did not happen, because its moment did not come"))
     }
 
     /// Each seed picks some of the moments, and hits each once. So a rare moment is hit as often as a frequent one.

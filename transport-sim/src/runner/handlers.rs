@@ -1,6 +1,6 @@
 //! Follows the program's handlers: writes what they do to the timeline, counts them, and offers their moments to the [aim](super::aim).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use funk_history::trace::{self, Activity, Handler, Hold, Source, Stage};
@@ -29,6 +29,13 @@ struct Running {
     label: String,
     /// Whether an aimed fault has been counted for it in this step.
     is_target: bool,
+}
+
+impl Handlers {
+    pub(super) fn labels(&self) -> Vec<String> {
+        let labels = self.running.values().map(|running| running.label.clone());
+        BTreeSet::from_iter(labels).into_iter().collect()
+    }
 }
 
 pub(super) struct Observer;
@@ -104,6 +111,11 @@ impl Recording {
                 self.describe(&running, Topic::Commit, "is committed");
                 fault = self.visit(number, Phase::AfterCommit);
             }
+            Stage::Ended(_) if running.activity.handler.source == Source::Message => self.describe(
+                &running,
+                Topic::Handler,
+                "ends; a crash can still lose its commit",
+            ),
             Stage::Ended(text) => self.describe(&running, Topic::Handler, &text),
             Stage::Failed(error) => self.describe(
                 &running,

@@ -18,7 +18,7 @@ mod watchdog;
 
 pub use aim::moment;
 pub use divergence::Divergence;
-pub use recording::{note, note_fault};
+pub use recording::{note, note_fault, note_skip, running_handlers, warn};
 pub use report::Report;
 pub(crate) use report::Standalone;
 pub use search::{Runner, Trial};

@@ -1,11 +1,11 @@
-// Filters the rows of a timeline. Faults always stay, and so do the notes that name the chosen key.
+// Filters the rows of a timeline. Faults and skips always stay, and so do the notes that name the chosen key.
 const key = /** @type {HTMLSelectElement} */ (document.getElementById('key'));
 const cluster = /** @type {HTMLInputElement} */ (document.getElementById('cluster'));
 
 /** @param {HTMLElement} row */
 function isShown(row) {
   if (row.className === 'Cluster') return cluster.checked;
-  if (row.className === 'Fault' || key.value === '') return true;
+  if (['Fault', 'Skip'].includes(row.className) || key.value === '') return true;
   if (row.dataset.key) return row.dataset.key === key.value;
   return row.querySelector('div').textContent.split(/[\s/:?="',]/).includes(key.value);
 }

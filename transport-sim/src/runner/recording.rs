@@ -90,6 +90,26 @@ pub fn note_fault(text: impl fmt::Display) {
     note_about(Topic::Fault, text);
 }
 
+/// Like [`note`], for a step of all wall clocks.
+#[doc(hidden)]
+pub fn note_skip(text: impl fmt::Display) {
+    note_about(Topic::Skip, text);
+}
+
+/// Reports what may make a test weaker than it seems: among the faults if the run fails, and otherwise in the summary.
+#[doc(hidden)]
+pub fn warn(text: &str) {
+    if with(|run| run.coverage.warnings.insert(text.to_owned())) == Some(true) {
+        note_fault(format_args!("WARNING {text}"));
+    }
+}
+
+/// The handlers that are running now.
+#[doc(hidden)]
+pub fn running_handlers() -> Vec<String> {
+    with(|run| run.handlers.labels()).unwrap_or_default()
+}
+
 pub(crate) fn note_about(topic: Topic, text: impl fmt::Display) {
     if is_recording() {
         // Before the borrow: formatting may log.

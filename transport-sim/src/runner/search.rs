@@ -211,16 +211,16 @@ impl Runner {
             )));
         }
         let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
-        match self.budget {
+        match self.budget.is_some() || !summary.coverage.warnings.is_empty() {
             // Not `eprintln`, which the test harness hides if the test passes.
-            Some(_) => {
+            true => {
                 let text = format!(
                     "\n{}: {summary}\n",
                     std::thread::current().name().unwrap_or("test")
                 );
                 _ = std::io::stderr().write_all(text.as_bytes());
             }
-            None => eprintln!("{summary}"),
+            false => eprintln!("{summary}"),
         }
         let missing = summary.coverage.never_true();
         if missing.is_empty() || self.is_replay() {
@@ -286,6 +286,10 @@ impl Runner {
         summary().seeds.end += 1;
         summary().simulated += first.recording.now;
         summary().coverage.add(&first.recording.coverage);
+        summary()
+            .coverage
+            .warnings
+            .extend(first.recording.aim.missed());
         if self.compares_runs
             && (first.result.is_err() || (seed - self.seeds.start).is_multiple_of(REPEAT_INTERVAL))
         {

@@ -1,6 +1,6 @@
 //! What the seeds of a test have covered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
@@ -33,6 +33,7 @@ pub(super) struct Coverage {
     declared: BTreeMap<Handler, bool>,
     /// The conditions of [`sometimes`], and whether each has been true.
     conditions: BTreeMap<String, bool>,
+    pub(super) warnings: BTreeSet<String>,
 }
 
 impl Coverage {
@@ -94,6 +95,7 @@ impl Coverage {
     }
 
     pub(super) fn add(&mut self, other: &Self) {
+        self.warnings.extend(other.warnings.iter().cloned());
         for (label, counts) in &other.counts {
             let sum = self.counts(label);
             sum.runs += counts.runs;
@@ -193,6 +195,9 @@ impl fmt::Display for Summary {
         }
         if all.len() > MAX_ROWS {
             write!(f, "\n  and {} more", all.len() - MAX_ROWS)?;
+        }
+        for warning in self.coverage.warnings.iter().take(MAX_ROWS) {
+            write!(f, "\n  warning: {warning}")?;
         }
         self.never_ran()
             .iter()

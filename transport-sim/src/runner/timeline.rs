@@ -10,7 +10,7 @@ use funk_history::panics::LOCATION_PREFIX;
 const MAX_EVENTS: usize = 200_000;
 /// An excerpt follows so many keys.
 const MAX_KEYS: usize = 3;
-/// An excerpt has so many events of a key at the end, and on each side of a fault that has hit it.
+/// An excerpt has so many events of a key at the end, and before a fault that has hit it.
 const CONTEXT: usize = 8;
 /// An excerpt has the last so many lines about faults.
 const MAX_FAULT_LINES: usize = 20;
@@ -23,6 +23,8 @@ pub(crate) enum Topic {
     /// Elections, members and shard maps.
     Cluster,
     Fault,
+    /// All wall clocks advance.
+    Skip,
     Handler,
     Commit,
     Error,
@@ -107,15 +109,22 @@ impl Timeline {
         for key in keys {
             let own = find(&|event| event.key == *key);
             let last = |topic| own.iter().rposition(|at| self.events[*at].topic == topic);
-            let centres = [
-                last(Topic::Hit),
-                last(Topic::Commit),
-                last(Topic::Error),
-                Some(own.len()),
+            // What is repeated after a fault takes longer than what led to it.
+            let windows = [
+                (last(Topic::Hit), 2 * CONTEXT),
+                (last(Topic::Commit), 2),
+                (last(Topic::Error), 2),
+                (Some(own.len()), 0),
             ];
-            for centre in centres.into_iter().flatten() {
-                shown.extend(&own[centre.saturating_sub(CONTEXT)..own.len().min(centre + CONTEXT)]);
+            for (centre, after) in windows {
+                shown.extend(centre.into_iter().flat_map(|centre| {
+                    &own[centre.saturating_sub(CONTEXT)..own.len().min(centre + after)]
+                }));
             }
+        }
+        let skips = find(&|event| event.topic == Topic::Skip);
+        for at in shown.clone() {
+            shown.extend(skips[..skips.partition_point(|skip| *skip < at)].last());
         }
         let (mut text, mut omitted) = (String::new(), 0);
         for (at, event) in self.events.iter().enumerate() {

@@ -27,7 +27,7 @@ const BUGS: [(Bug, &str); 10] = [
     (Bug::MessageDeduplicatedOutside, "sales of"),
     (Bug::TimerRejectsItsOwnRepeat, "on sale already"),
 ];
-const SHOWS: [&str; 3] = ["ann", "hal", "dan"];
+const SHOWS: [&str; 6] = ["aida", "carmen", "faust", "norma", "otello", "tosca"];
 
 /// What a run has found wrong. It continues after the first, so that one run can look for all bugs.
 #[derive(Default)]
@@ -74,7 +74,7 @@ async fn book(
             );
         }
         bookings.push((id, is_paid));
-        cluster.sleep(Duration::from_millis(300)).await;
+        cluster.sleep(Duration::from_millis(600)).await;
         is_last = cluster.is_healed();
         if is_last {
             // Shards return to their nodes.

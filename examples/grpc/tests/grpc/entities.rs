@@ -143,16 +143,24 @@ fn the_generated_client_works_in_a_simulation() {
         let routes = Router::new().fallback_service(MetersServer::new(Durable));
         App::new(key::header("meter"), routes).kind(Kind::<i64>::new("meter"))
     };
-    sim::check(0..10, || (), app, async |cluster, _| {
-        let (mut client, mut sum) = (MetersClient::new(cluster.http().clone()), 0);
-        while !cluster.is_healed() {
-            sum += 1;
-            let added = client.add(of("m", Reading { amount: 1 })).await;
-            assert_eq!(added.unwrap().into_inner().sum, sum);
-        }
-        let each = client.add_each(of("m", readings([1, -9_999]))).await;
-        let mut sums = each.unwrap().into_inner();
-        assert_eq!(sums.message().await.unwrap().unwrap().sum, sum + 1);
-        assert_eq!(sums.message().await.unwrap_err().code(), Code::FailedPrecondition);
-    });
+    sim::check(
+        0..10,
+        || (),
+        app,
+        async |cluster, _| {
+            let (mut client, mut sum) = (MetersClient::new(cluster.http().clone()), 0);
+            while !cluster.is_healed() {
+                sum += 1;
+                let added = client.add(of("m", Reading { amount: 1 })).await;
+                assert_eq!(added.unwrap().into_inner().sum, sum);
+            }
+            let each = client.add_each(of("m", readings([1, -9_999]))).await;
+            let mut sums = each.unwrap().into_inner();
+            assert_eq!(sums.message().await.unwrap().unwrap().sum, sum + 1);
+            assert_eq!(
+                sums.message().await.unwrap_err().code(),
+                Code::FailedPrecondition
+            );
+        },
+    );
 }

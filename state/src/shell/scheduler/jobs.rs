@@ -304,7 +304,13 @@ impl Run<'_> {
         .map_err(|_| "the job panicked")?;
         match &result {
             Err(reason) => trace.note(|| Stage::Failed(reason.clone())),
-            Ok(()) if attempt.is_suspended() => trace.note(|| Stage::Ended("waits".to_owned())),
+            Ok(()) if attempt.is_suspended() => trace.note(|| {
+                let wait = lock(&attempt.notes).wait.clone();
+                Stage::Ended(format!(
+                    "waits for {}",
+                    wait.as_ref().map_or("a retry", |wait| &wait.name)
+                ))
+            }),
             Ok(()) => {
                 trace.reach(|| Stage::Returned).await;
                 trace.note(|| Stage::Ended("ends".to_owned()));

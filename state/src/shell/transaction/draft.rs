@@ -70,7 +70,7 @@ impl Draft {
         // A hash, so that two runs that write different rows differ in this line.
         if !edits.rows.is_empty() {
             parts.push(format!(
-                "rows #{:04x}",
+                "rows of collections or steps (hash {:04x})",
                 xxh3_64(format!("{:?}", edits.rows).as_bytes()) as u16
             ));
         }
