@@ -75,7 +75,7 @@ test('all members get each post once and in order, and see who is present', asyn
   do {
     for (const member of members) for (let post = 0; post < BURST; post++) member.post();
     await eventually(() => members.every(({ posts }) => posts.length >= members.length * ann.sent));
-  } while ((await cluster.status()).rounds < 1);
+  } while ((await cluster.status()).rounds < 2);
 
   await eventually(() => members.every(({ present }) => present.join() === 'ann,bob,cid'));
   cid.leave();

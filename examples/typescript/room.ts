@@ -3,7 +3,7 @@
 // A client numbers its posts from 1. After a reconnect it sends again those that have not come back, and names the last id that it has got.
 import { randomUUID } from 'node:crypto';
 import { createServer, type IncomingMessage } from 'node:http';
-import { Kind, type Entity } from 'funk-cluster';
+import { attach, Kind, type Entity } from 'funk-cluster';
 import { WebSocketServer, type WebSocket } from 'ws';
 
 export type Post = { user: string; number: number; text: string };
@@ -13,7 +13,7 @@ export type Event = { id: string; post: Post } | { present: string[] };
 type Presence = { writer: string; users: Record<string, string> };
 
 const PROCESS = randomUUID();
-const rooms = new Kind<Presence>('room');
+const rooms = new Kind<Presence>('room', { routes: ['/rooms/{key}'] });
 /** The sockets of this process, by their ids. */
 const sockets = new Map<string, WebSocket>();
 
@@ -44,7 +44,8 @@ async function serve(socket: WebSocket, request: IncomingMessage): Promise<void>
   const { key, epoch } = rooms.ownership(request.headers, decodeURIComponent(pathname.split('/')[2]));
   const [id, user, closed] = [randomUUID(), searchParams.get('user') ?? 'anonymous', new AbortController()];
   // These run in the order of the calls. After a failure the client reconnects, and reaches the present owner.
-  const change = (work: (room: Entity<Presence>) => Promise<void>) => rooms.transaction(key, work, { epoch }).catch((error) => close(socket, error));
+  // They can be pipelined, because what they read leaves only through `afterCommit`.
+  const change = (work: (room: Entity<Presence>) => Promise<void>) => rooms.transaction(key, work, { epoch, pipelined: true }).catch((error) => close(socket, error));
 
   sockets.set(id, socket);
   void change((room) => setPresence(room, id, user));
@@ -64,6 +65,7 @@ function close(socket: WebSocket, error: unknown): void {
 }
 
 const server = createServer((request, response) => response.writeHead(426).end()).listen(Number(process.env.PORT), '127.0.0.1');
+attach(server, [rooms]);
 new WebSocketServer({ server, maxPayload: 64 << 10 }).on('connection', (socket, request) => {
   socket.on('error', (error) => close(socket, error));
   serve(socket, request).catch((error) => close(socket, error));

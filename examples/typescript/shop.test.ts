@@ -60,7 +60,7 @@ test('each item is shipped or in stock, each order ends once, and the unpaid one
   }
 
   let deliveries = 0;
-  while (deliveries < 3 || (await cluster.status()).rounds < 1) {
+  while (deliveries < 3 || (await cluster.status()).rounds < 2) {
     for (const [at, item] of items.entries()) await client.post(`/stock/${item}/deliveries`, { count: DELIVERY[at] });
     deliveries++;
     await Promise.all(buyers.map((buyer, at) => buy(buyer, at > 0 || deliveries % 2 === 0)));

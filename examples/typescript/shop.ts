@@ -18,10 +18,10 @@ export interface Order {
 }
 
 // A user's cart has the user's key.
-const users = new Kind<{ name: string }>('user');
-const carts = new Kind<string[]>('cart');
-const stock = new Kind<number>('stock');
-const orders = new Kind<Order>('order');
+const users = new Kind<{ name: string }>('user', { state: 'inline' });
+const carts = new Kind<string[]>('cart', { state: 'inline' });
+const stock = new Kind<number>('stock', { state: 'inline' });
+const orders = new Kind<Order>('order', { state: 'inline' });
 const byState = orders.index('state', (order) => [[order.state, order.placed]]);
 
 const SignUp = message<{ name: string }, { id: string }>('SignUp');

@@ -22,9 +22,15 @@ const MAX_OVERLAP_WAIT_MS = 30_000;
 export const NOT_YET = Symbol('not yet');
 
 /** The step whose action is running, with the turn that it holds if it is an `updateOnce`, and the number of operations that it awaits. */
-const inside = new AsyncLocalStorage<{ attempt: Attempt; update: Promise<void> | undefined; nested: number }>();
+const inside = new AsyncLocalStorage<{ attempt: Attempt; id: string; update: Promise<void> | undefined; nested: number }>();
 /** For each job of this process that was stopped during a step: the end of its actions. */
 const stopped = new Map<string, Promise<void>>();
+
+/** The id of the step of this session whose action is running. */
+export function currentStep(session: Session): string | undefined {
+  const step = inside.getStore();
+  return step?.attempt.session === session ? step.id : undefined;
+}
 
 export interface StepPlan<R> {
   name: string;
@@ -59,7 +65,7 @@ export class Attempt {
   readonly #listeners = new Set<() => void>();
 
   constructor(
-    private readonly session: Session,
+    readonly session: Session,
     /** Whether the proxy stores the errors of steps, and has races. */
     private readonly hasWorkflows: boolean,
   ) {}
@@ -219,7 +225,7 @@ export class Attempt {
       let stored: Stored;
       try {
         lost?.throwIfAborted();
-        result = await this.#act(() => action(String(bodyOf(begun))), update);
+        result = await this.#act(action, String(bodyOf(begun)), update);
         lost?.throwIfAborted();
         stored = this.encode(name, result, codec);
       } catch (error) {
@@ -259,10 +265,10 @@ export class Attempt {
     await this.session.abort();
   }
 
-  async #act<R>(action: () => R | Promise<R>, update?: Promise<void>): Promise<R> {
+  async #act<R>(action: (id: string) => R | Promise<R>, id: string, update?: Promise<void>): Promise<R> {
     this.#actions++;
     try {
-      return await inside.run({ attempt: this, update, nested: 0 }, action);
+      return await inside.run({ attempt: this, id, update, nested: 0 }, action, id);
     } finally {
       this.#actions--;
       this.#notify();

@@ -1,12 +1,12 @@
-// What reaches other entities: calls, queries, schedules, and waiting for a log or a job. They work on any node, with or without an entity.
+// What reaches other entities: calls, queries, schedules, and waiting for a job. They work on any node, with or without an entity.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { json, type Codec } from './codecs.js';
-import type { Entry } from './collections.js';
-import { FunkError } from './error.js';
+import { currentStep } from './attempt.js';
+import { json } from './codecs.js';
+import { FunkError, PlatformError } from './error.js';
 import { JobFailed } from './failures.js';
-import { encodeMessage, type Message } from './messages.js';
+import { decodeReply, encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body, type Stored } from './protocol.js';
 import type { Session } from './session.js';
 
@@ -21,70 +21,76 @@ const FAILURES_PER_WARNING = 60;
 /** The session whose handler is running. The proxy finds cycles among the calls that use their sessions' URLs. */
 export const running = new AsyncLocalStorage<Session | undefined>();
 
+/** The options of a call. */
 export interface CallOptions {
-  /** Calls of one entity with the same key take effect once. Pass the client's `Idempotency-Key`, so that its retries count once too. */
+  /** Calls of one entity with the same key take effect once. By default it is derived from the request, message, timer or step that makes the call. */
   idempotencyKey?: string | undefined;
   /** The trace context, for a call from a route without a key. Any other call has that of its entity. */
   traceparent?: string | undefined;
 }
 
-export interface WaitOptions {
-  /** The id of the last entry that the caller has. Without it, the log is read from its start. */
-  after?: string | undefined;
-  /** In seconds: 20 by default, and at most 60. */
-  timeout?: number;
-  signal?: AbortSignal;
-}
-
 const isDisconnected = (error: unknown) => ['ECONNREFUSED', 'ECONNRESET', 'EPIPE'].includes(String((error as NodeJS.ErrnoException).code));
-const isTransient = (error: unknown) => (error instanceof FunkError ? [502, 503, 504].includes(error.status) : isDisconnected(error));
+const isTransient = (error: unknown) => (error instanceof PlatformError ? [502, 503, 504].includes(error.status) : isDisconnected(error));
+const isExpired = (error: unknown) => error instanceof PlatformError && error.status === 410;
 
-/** Retries with the session's URL while that is open, and otherwise with the secret one. */
-async function retry<R>(session: Session | undefined, attempt: (url: string) => Promise<R>, signal?: AbortSignal, isRetryable = isTransient): Promise<R> {
+async function withBackoff<R>(session: Session | undefined, attempt: () => Promise<R>, isRetryable: (error: unknown) => boolean, signal?: AbortSignal): Promise<R> {
   for (let failures = 0, deadline; ; failures++) {
     if (session?.isSuspended) return never();
-    const live = session?.isClosed === false ? session : undefined;
     try {
-      return await attempt(requireV2(live?.url ?? (await secretUrl()), 'calls, queries and waiting for a log'));
+      return await attempt();
     } catch (error) {
       if (session?.isSuspended) return never();
-      const hasExpired = live?.isClosed && error instanceof FunkError && error.status === 410;
       deadline ??= performance.now() + RETRY_TIMEOUT_MS;
-      if (!(hasExpired || isRetryable(error)) || performance.now() >= deadline) throw error;
+      if (!isRetryable(error) || performance.now() >= deadline) throw error;
     }
     await sleep(Math.min(FIRST_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), undefined, { signal });
   }
 }
 
-export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
-  const target = `/call?${address(kind, key)}`;
-  const options = { body: encodeMessage(message), headers: { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) } };
-  const { text } = await retry(session, (url) => request('POST', url + target, options));
-  return (text ? json.decode<{ data: Reply }>(text).data : undefined) as Reply;
+/** Retries with the session's URL while that is open, and otherwise with the secret one. */
+export function retry<R>(session: Session | undefined, attempt: (url: string) => Promise<R>, signal?: AbortSignal, isRetryable = isTransient): Promise<R> {
+  let live: Session | undefined;
+  async function once() {
+    live = session?.isClosed === false ? session : undefined;
+    return attempt(requireV2(live?.url ?? (await secretUrl()), 'calls, queries and waiting for a log'));
+  }
+  return withBackoff(session, once, (error) => (live?.isClosed === true && isExpired(error)) || isRetryable(error), signal);
 }
 
-export async function wait<T>(session: Session | undefined, kind: string, key: string, log: string, codec: Codec<T>, { after, timeout, signal }: WaitOptions): Promise<Entry<T>[]> {
-  const target = `/wait?${address(kind, key)}&${query({ log: checkName(log), after, timeout })}`;
-  const { text } = await retry(session, (url) => request('GET', url + target, { signal }), signal);
-  const { entries } = json.decode<{ entries: (Body & { index: number; id: string })[] }>(text);
-  return entries.map((entry) => ({ index: entry.index, id: entry.id, value: codec.decode(bodyOf(entry)) }));
+export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
+  const target = `/call?${address(kind, key)}`;
+  const body = encodeMessage(message);
+  const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) };
+  const post = (url: string, added?: Record<string, string>) => request('POST', url + target, { body, headers: { ...headers, ...added } });
+  const derived = !idempotencyKey && session?.kind === 'request' ? await callWithDerivedKey(session, post) : undefined;
+  return decodeReply(message, (derived ?? (await retry(session, post))).text);
+}
+
+/**
+ * Only the handler's own URL can derive the key, so a retry at another would be a second call.
+ *
+ * Returns `undefined` if the handler has ended normally before the call could begin.
+ */
+async function callWithDerivedKey<R>(session: Session, post: (url: string, headers: Record<string, string>) => Promise<R>): Promise<R | undefined> {
+  const step = currentStep(session);
+  const headers = { 'funk-derive': 'true', ...(step && { 'funk-step': step }) };
+  const hasEnded = () => session.isClosed && !session.isCutOff;
+  if (hasEnded()) return undefined;
+  let attempts = 0;
+  try {
+    return await withBackoff(session, () => {
+      attempts++;
+      return post(requireV2(session.url, 'calls'), headers);
+    }, isTransient);
+  } catch (error) {
+    if (attempts === 1 && isExpired(error) && hasEnded()) return undefined;
+    throw error;
+  }
 }
 
 /** The proxy has already waited for an index that is incomplete, so its errors are final. */
 export async function find(session: Session | undefined, parameters: string): Promise<string> {
   return (await retry(session, (url) => request('GET', `${url}/find?${parameters}`), undefined, isDisconnected)).text;
-}
-
-/** Repeats a wait. It ends without an error when the signal aborts. */
-export async function* tail<T>(waitOnce: (options: WaitOptions) => Promise<Entry<T>[]>, { after, signal }: Omit<WaitOptions, 'timeout'>): AsyncGenerator<Entry<T>> {
-  while (!signal?.aborted) {
-    const entries = await waitOnce({ after, signal }).catch((error: unknown) => {
-      if (signal?.aborted) return [];
-      throw error;
-    });
-    yield* entries;
-    after = entries.at(-1)?.id ?? after;
-  }
 }
 
 export type Outcome = Body & { state: 'running' | 'ended' | 'failed'; reason?: string };

@@ -13,6 +13,7 @@ const STREAM_IDLE_TIMEOUT_MS = 45_000;
 /** The event of the largest entry fits, even if that has only line breaks. */
 const MAX_EVENT_CHARACTERS = 4 << 20;
 
+/** The headers and the timeouts of a `Client`. */
 export interface ClientOptions {
   /** Sent with each request. */
   headers?: Record<string, string>;
@@ -22,10 +23,13 @@ export interface ClientOptions {
   attemptTimeout?: number;
 }
 
+/** The options of `Client.follow`. */
 export interface FollowOptions<T> {
   /** The id of the last entry that the caller has. */
   after?: string;
+  /** The codec of the entries: `json` by default. */
   codec?: Codec<T>;
+  /** Stops the loop, which then throws the signal's reason. */
   signal?: AbortSignal;
   /** Called if entries were deleted before they were read; the oldest entry follows. Without it, that is an error with status 410. */
   onTrimmed?: () => void;
@@ -134,19 +138,22 @@ export class Client {
     }
   }
 
-  /** This and the next three send and return JSON, and throw a `FunkError` for any status but 2xx. An empty body is `undefined`. */
+  /** Returns the response's JSON, and throws a `FunkError` for any status but 2xx. An empty body is `undefined`. */
   get<T>(path: string): Promise<T> {
     return this.#json('GET', path);
   }
 
+  /** Sends POST with a JSON body. The result is as for `get`. */
   post<T>(path: string, body?: unknown): Promise<T> {
     return this.#json('POST', path, body);
   }
 
+  /** Sends PUT with a JSON body. The result is as for `get`. */
   put<T>(path: string, body?: unknown): Promise<T> {
     return this.#json('PUT', path, body);
   }
 
+  /** Sends DELETE. The result is as for `get`. */
   delete<T>(path: string): Promise<T> {
     return this.#json('DELETE', path);
   }

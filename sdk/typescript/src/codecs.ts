@@ -2,12 +2,15 @@ import { encodeOrBlame } from './paths.js';
 
 /** How values are stored. A string stands for its UTF-8 bytes. */
 export interface Codec<T> {
+  /** Converts a value to what is stored, or throws. */
   encode(value: T): string | Uint8Array;
+  /** Reverses `encode`. Valid UTF-8 may arrive as a string or as bytes. */
   decode(stored: string | Uint8Array): T;
 }
 
 const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
+/** Stores a string as UTF-8. */
 export const text: Codec<string> = {
   encode(value) {
     if (/\p{Surrogate}/u.test(value)) throw new TypeError('value cannot be stored as text: it has half of a surrogate pair; use the codec json');
@@ -16,6 +19,7 @@ export const text: Codec<string> = {
   decode: (stored) => (typeof stored === 'string' ? stored : utf8.decode(stored)),
 };
 
+/** Stores bytes as they are. */
 export const bytes: Codec<Uint8Array> = {
   encode: (value) => value,
   decode: (stored) => (typeof stored === 'string' ? new TextEncoder().encode(stored) : stored),
@@ -37,6 +41,7 @@ function rejectLossy(this: unknown, _name: string, value: unknown): unknown {
   throw new TypeError(`JSON has no ${lost}; use plain objects, arrays and finite numbers, or the codec structured, and await promises`);
 }
 
+/** Stores plain objects, arrays, strings, finite numbers, booleans and `null`. It is the default codec. */
 export const json = {
   encode(value: unknown): string {
     const encoded: string | undefined = encodeOrBlame(value, (part) => JSON.stringify(part, rejectLossy));

@@ -1,27 +1,35 @@
-import { tail, type WaitOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import { reading } from './failures.js';
 import { bodyOf, escape, query, type Body } from './protocol.js';
 import type { Session } from './session.js';
+import { tail, wait, type Source, type TailOptions, type WaitOptions } from './tail.js';
 
 /** How many rows or entries an iterator reads with one call. */
 const PAGE_LENGTH = 256;
 
 /** Items are ordered by their UTF-8 bytes. */
 export interface Range {
+  /** Only items that start with this. */
   prefix?: string;
   /** The inclusive lower bound. Give this or `after`. */
   from?: string;
+  /** The exclusive lower bound. */
   after?: string;
+  /** The exclusive upper bound. */
   before?: string;
+  /** Begin with the highest item. */
   reverse?: boolean;
+  /** The most rows to read: all by default. */
   limit?: number;
 }
 
+/** One entry of a log. */
 export interface Entry<T> {
+  /** Its position in the log, from 0. */
   index: number;
   /** The id of its event, from which a client can follow the log. */
   id: string;
+  /** What was appended. */
   value: T;
 }
 
@@ -40,12 +48,15 @@ class Collection<T, Page> {
   }
 }
 
+/** The reads of an ordered map. */
 export class MapReader<T> extends Collection<T, Rows> {
+  /** The value of an item, or `undefined`. */
   async get(item: string): Promise<T | undefined> {
     const stored = await this.session.read(`${this.path}/${escape(item)}`);
     return stored === null ? undefined : reading(() => this.codec.decode(stored));
   }
 
+  /** The number of rows. */
   async length(): Promise<number> {
     return (await this.page({ limit: 0 })).length;
   }
@@ -68,37 +79,53 @@ export class MapReader<T> extends Collection<T, Rows> {
 
 /** An ordered map of an entity. */
 export class DurableMap<T> extends MapReader<T> {
+  /** Adds or replaces a row. */
   put(item: string, value: T): void {
     this.session.write('PUT', `${this.path}/${escape(item)}`, this.codec.encode(value));
   }
 
+  /** Deletes a row, if it exists. */
   delete(item: string): void {
     this.session.write('DELETE', `${this.path}/${escape(item)}`);
   }
 
+  /** Deletes all rows. */
   clear(): void {
     this.session.write('DELETE', this.path);
   }
 }
 
+/** The reads of a log. */
 export class LogReader<T> extends Collection<T, Entries> {
-  constructor(
-    session: Session,
-    path: string,
-    codec: Codec<T>,
-    private readonly waitOnce: (options: WaitOptions) => Promise<Entry<T>[]>,
-  ) {
-    super(session, path, codec);
+  readonly #source: Source<T>;
+
+  /** @internal */
+  constructor(path: string, source: Source<T> & { session: Session }) {
+    super(source.session, path, source.codec);
+    this.#source = source;
   }
 
-  /** The durable entries after an id, as soon as there is one. Empty after the timeout. The key must not be locked. */
-  wait(options: WaitOptions = {}): Promise<Entry<T>[]> {
-    return this.waitOnce(options);
+  /**
+   * The durable entries after an id, as soon as there is one. Empty after the timeout. The key must not be locked.
+   *
+   * Rejects with `LogEnded` if the entity or the log of that id is gone, and with `LogTrimmed` after a gap.
+   */
+  async wait(options: WaitOptions = {}): Promise<Entry<T>[]> {
+    this.#requireUnlocked();
+    return wait(this.#source, { signal: this.session.controller.signal, ...options });
   }
 
-  /** The same without end. It stops when `signal`, or else that of the entity, aborts. */
-  tail({ after, signal = this.session.controller.signal }: Omit<WaitOptions, 'timeout'> = {}): AsyncGenerator<Entry<T>> {
-    return tail(this.waitOnce, { after, signal });
+  /**
+   * The durable entries, each once and in order, until `signal`, or else that of the entity, aborts. A transaction may return this.
+   *
+   * Throws `LogEnded` when the entity that the handler or transaction has seen is deleted, and `LogTrimmed` after a gap.
+   */
+  tail({ signal = this.session.controller.signal, ...options }: TailOptions = {}): AsyncGenerator<Entry<T>> {
+    return tail(this.#source, { ...options, signal }, () => this.#requireUnlocked());
+  }
+
+  #requireUnlocked(): void {
+    if (this.session.isLocked && !this.session.isClosed) throw new TypeError('the log cannot grow while this transaction has the lock; await commit() first');
   }
 
   /** The index of the oldest entry, and the one that the next entry gets. */
@@ -136,6 +163,7 @@ export class LogReader<T> extends Collection<T, Entries> {
 
 /** An append-only log of an entity. */
 export class DurableLog<T> extends LogReader<T> {
+  /** Adds an entry at the end. */
   append(value: T): void {
     this.session.write('POST', this.path, this.codec.encode(value));
   }
@@ -146,10 +174,12 @@ export class DurableLog<T> extends LogReader<T> {
     this.session.write('DELETE', `${this.path}?before=${before}`);
   }
 
+  /** Deletes all but the newest `count` entries. */
   keepLast(count: number): void {
     this.session.write('DELETE', `${this.path}?keep=${count}`);
   }
 
+  /** Deletes the log with all its entries. */
   clear(): void {
     this.session.write('DELETE', this.path);
   }

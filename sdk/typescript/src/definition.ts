@@ -2,8 +2,10 @@
 import { types } from 'node:util';
 import type { Posted } from './caller.js';
 import { json, type Codec } from './codecs.js';
+import { requireCanonical, type Key } from './keys.js';
 import { checkName, operation, type Stored } from './protocol.js';
 import { checked } from './readback.js';
+import { routeTo } from './routes.js';
 import { escapeTerm, type Term } from './terms.js';
 import { Versions, type Versioning } from './versions.js';
 
@@ -12,9 +14,16 @@ const MAX_INDEXES = 16;
 const MAX_INDEX_NAME_BYTES = 64;
 const MAX_INDEX_VERSION = 2 ** 32 - 2;
 
+/** How the values of a kind are stored, and how requests reach its entities. */
 export interface KindOptions<T> extends Versioning<T> {
   /** `json` by default. */
   codec?: Codec<T>;
+  /** Converts a key to its canonical form, as `Number` does, or throws. Any other spelling fails with 404, and reaches no entity. */
+  key?: (key: string) => Key;
+  /** The `state=` of its routes: `url` by default. With `inline` the proxy locks the key first, also for longer paths, and sends the value with the request. */
+  state?: 'url' | 'inline' | 'pipelined';
+  /** Routes that no framework lists, as for WebSockets and Next.js. They have the syntax of `--route` without `kind=`, such as `/rooms/{key}`. */
+  routes?: readonly string[];
 }
 
 /** The terms of a value. `undefined` stands for none. */
@@ -23,12 +32,23 @@ export type Derive<T, K> = (value: T) => readonly K[] | ReadonlySet<K> | undefin
 /** Takes an entity, and a message, the name of a timer or job, or the reason of a failure. */
 type Handler = (entity: never, input: never) => unknown;
 
+type Work = Posted | 'rejection';
+
+/** The method of `Kind` that registers a handler. */
+const METHODS = { message: 'on', rejection: 'onRejected', timer: 'timer', job: 'job' };
+
 export class Definition<T> {
+  /** Whether the program has any kind. */
+  static isUsed = false;
+  readonly state: string | undefined;
+  readonly routes: string[];
   readonly codec: Codec<T>;
-  isAttached = false;
+  /** Next.js loads the route that attaches a kind only when the proxy first posts to it. */
+  isAttached = process.env.NEXT_RUNTIME !== undefined;
   onJobFailed: Handler | undefined;
   readonly indexes = new Map<string, { version: number; derive: Derive<T, Term> }>();
   readonly #handlers = new Map<string, Handler>();
+  readonly #convertKey: KindOptions<T>['key'];
 
   constructor(
     readonly name: string,
@@ -36,9 +56,25 @@ export class Definition<T> {
   ) {
     if (typeof name !== 'string' || !/^[\w-]{1,64}$/.test(name)) throw new TypeError(`${JSON.stringify(name)} cannot be a kind: use 1 to 64 letters, digits, - and _`);
     this.codec = new Versions(`the value of the kind ${name}`, options).around(checked(options.codec ?? json));
+    const { key, state, routes = [] } = options;
+    if (key !== undefined && typeof key !== 'function') throw new TypeError(`the option key of the kind ${name} must be a function, such as Number`);
+    if (![undefined, 'url', 'inline', 'pipelined'].includes(state)) throw new TypeError(`the option state of the kind ${name} must be url, inline or pipelined`);
+    if (!Array.isArray(routes) || !routes.every((route) => /^\/.*(\{key\}| key=)/.test(route))) {
+      throw new TypeError(`the option routes of the kind ${name} must be an array of routes with a key, such as ['/${name}/{key}']`);
+    }
+    this.#convertKey = key;
+    this.state = state;
+    this.routes = routes.map((route) => routeTo(this, route));
+    Definition.isUsed = true;
   }
 
-  register(work: Posted, name: string, handler: Handler): void {
+  /** Returns the key, unless it is another spelling of a canonical one. */
+  checkKey(key: string): string {
+    if (this.#convertKey && typeof key === 'string') requireCanonical(key, this.#convertKey);
+    return key;
+  }
+
+  register(work: Work, name: string, handler: Handler): void {
     if (this.#handlers.has(`${work} ${name}`)) throw new TypeError(`the kind ${this.name} has two handlers for the ${work} ${name}`);
     this.#handlers.set(`${work} ${name}`, handler);
   }
@@ -82,15 +118,15 @@ export class Definition<T> {
   }
 
   /** The handler of the timer or job `remind` also gets `remind:ANYTHING`. */
-  findHandler(work: Posted, name: string): Handler | undefined {
-    const general = work === 'message' ? name : name.split(':')[0];
+  findHandler(work: Work, name: string): Handler | undefined {
+    const general = work === 'timer' || work === 'job' ? name.split(':')[0] : name;
     return this.#handlers.get(`${work} ${name}`) ?? this.#handlers.get(`${work} ${general}`);
   }
 
-  handler(work: Posted, name: string): Handler {
+  handler(work: Work, name: string): Handler {
     const handler = this.findHandler(work, name);
     if (handler) return handler;
-    throw new TypeError(`the kind ${this.name} has no handler for the ${work} ${name}; add one with ${work === 'message' ? 'on' : work}()`);
+    throw new TypeError(`the kind ${this.name} has no handler for the ${work} ${name}; add one with ${METHODS[work]}()`);
   }
 }
 

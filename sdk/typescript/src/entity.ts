@@ -1,5 +1,5 @@
 import { WrongCaller, type Posted } from './caller.js';
-import { call, wait, type CallOptions, type WaitOptions } from './calls.js';
+import { call, type CallOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
@@ -53,8 +53,11 @@ export type Origin = Pick<Entity, 'kind' | 'key' | 'epoch' | 'timerName' | 'jobN
 
 /** Reads of what is durable. They do not wait for the lock, and each may see a later commit than the one before. */
 export interface Snapshot<T> {
+  /** The durable value, or `undefined`. */
   get(): Promise<T | undefined>;
+  /** The durable rows of a map. */
   map<V>(name: string, codec?: Codec<V>): MapReader<V>;
+  /** The durable entries of a log. */
   log<V>(name: string, codec?: Codec<V>): LogReader<V>;
 }
 
@@ -67,6 +70,7 @@ export interface Snapshot<T> {
 export class Entity<T = unknown> {
   /** The name of its kind: `proxy`, unless its route has `kind=`. */
   readonly kind: string;
+  /** Names the entity within its kind. */
   readonly key: string;
   /** Changes when the key changes its owner. */
   readonly epoch: string;
@@ -134,6 +138,7 @@ export class Entity<T = unknown> {
     return this.#session.withValue((stored) => this.#decode(stored));
   }
 
+  /** Replaces the value. Throws a `TypeError` if its codec cannot store it. */
   set(value: T): void {
     this.#session.setValue(this.#codec.encode(value));
   }
@@ -153,12 +158,14 @@ export class Entity<T = unknown> {
     this.#session.deleteAll();
   }
 
+  /** The ordered map of this name, which is empty until it gets a row. */
   map<V>(name: string, codec: Codec<V> = json): DurableMap<V> {
     return new DurableMap(this.#session, `/maps/${checkName(name)}`, this.#definition ? checked(codec) : codec);
   }
 
+  /** The log of this name, which is empty until it gets an entry. */
   log<V>(name: string, codec: Codec<V> = json): DurableLog<V> {
-    return new DurableLog(this.#session, `/logs/${checkName(name)}`, this.#definition ? checked(codec) : codec, this.#waiter(name, codec));
+    return new DurableLog(`/logs/${checkName(name)}`, this.#source(name, this.#definition ? checked(codec) : codec));
   }
 
   /** Adds a term to an index that has no function. It stays until it is removed, or the entity is deleted. */
@@ -166,10 +173,12 @@ export class Entity<T = unknown> {
     this.#session.write('PUT', `${this.#undeclared(index)}/${escapeTerm(term)}`);
   }
 
+  /** Removes a term that `addTerm` has added. */
   removeTerm(index: string, term: Term): void {
     this.#session.write('DELETE', `${this.#undeclared(index)}/${escapeTerm(term)}`);
   }
 
+  /** Removes all the entity's terms from an index that has no function. */
   clearTerms(index: string): void {
     this.#session.write('DELETE', this.#undeclared(index));
   }
@@ -180,11 +189,12 @@ export class Entity<T = unknown> {
     return json.decode<{ terms: string[] }>((await this.#session.read(`/indexes/${checkName(index)}`)) ?? '').terms.map(unescapeBytes);
   }
 
+  /** Reads of what is durable, without the lock. */
   get snapshot(): Snapshot<T> {
     return {
       get: () => this.#session.read('/snapshot').then((stored) => this.#decode(stored)),
       map: (name, codec = json) => new MapReader(this.#session, `/snapshot/maps/${checkName(name)}`, codec),
-      log: (name, codec = json) => new LogReader(this.#session, `/snapshot/logs/${checkName(name)}`, codec, this.#waiter(name, codec)),
+      log: (name, codec = json) => new LogReader(`/snapshot/logs/${checkName(name)}`, this.#source(name, codec)),
     };
   }
 
@@ -196,14 +206,19 @@ export class Entity<T = unknown> {
     const hasKind = typeof first === 'object' && first !== null;
     const [key, message, options = {}] = (hasKind ? rest : [first, ...rest]) as [string, Message, { after?: number; kind?: string }?];
     if (hasKind) this.#requireHandler(first.definition, 'message', message?.type);
-    const receiver = address(hasKind ? first.name : (options.kind ?? DEFAULT_KIND), key);
-    this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}`, hasKind ? encodeMessage(message) : json.encode(message));
+    const receiver = hasKind ? address(first.name, first.definition.checkKey(key)) : address(options.kind ?? DEFAULT_KIND, key);
+    const notify = hasKind && this.#definition?.findHandler('rejection', message.type) ? '&notify=true' : '';
+    if (notify) this.#requireAttached(this.#definition);
+    this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}${notify}`, hasKind ? encodeMessage(message) : json.encode(message));
   }
 
   /** Calls another entity: see `Kind.call`. Its changes commit by themselves, whatever becomes of this transaction. */
-  async call<U, Reply>(kind: Kind<U>, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
-    this.#requireHandler(kind.definition, 'message', message?.type);
-    return call(this.#session, kind.name, key, message, options);
+  call<U, Reply>(kind: Kind<U>, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+    const run = async () => {
+      this.#requireHandler(kind.definition, 'message', message?.type);
+      return call(this.#session, kind.name, kind.definition.checkKey(key), message, options);
+    };
+    return logIfIgnored(run());
   }
 
   /** Sets or moves a timer. */
@@ -219,10 +234,12 @@ export class Entity<T = unknown> {
     this.#session.write('PUT', `/timers/${name}?${repetition(repeat)}`);
   }
 
+  /** When a timer fires next, or `undefined` if it is not set. */
   async timer(name: string): Promise<Date | undefined> {
     return toDate(await this.#session.read(`/timers/${checkName(name)}`));
   }
 
+  /** Cancels a timer, if it is set. */
   cancelTimer(name: string): void {
     this.#session.write('DELETE', `/timers/${checkName(name)}`);
   }
@@ -232,10 +249,12 @@ export class Entity<T = unknown> {
     this.#session.write('PUT', `/expiry?${time(when)}`);
   }
 
+  /** When the entity is deleted, or `undefined` if it does not expire. */
   async expiry(): Promise<Date | undefined> {
     return toDate(await this.#session.read('/expiry'));
   }
 
+  /** Keeps the entity from expiring. */
   cancelExpiry(): void {
     this.#session.write('DELETE', '/expiry');
   }
@@ -289,10 +308,12 @@ export class Entity<T = unknown> {
     this.#session.write('POST', `/jobs/${checkName(name)}/abort`, Buffer.from(reason?.trim() || 'it was aborted'));
   }
 
+  /** Whether a job has been started and has not ended. */
   async hasJob(name: string): Promise<boolean> {
     return (await this.#session.read(`/jobs/${checkName(name)}`)) !== null;
   }
 
+  /** Stops a job without compensation. `abortJob` also runs `onJobFailed`. */
   cancelJob(name: string): void {
     this.#session.write('DELETE', `/jobs/${checkName(name)}`);
   }
@@ -338,12 +359,8 @@ export class Entity<T = unknown> {
     return `/indexes/${checkName(index)}`;
   }
 
-  #waiter<V>(log: string, codec: Codec<V>) {
-    return async (options: WaitOptions) => {
-      const session = this.#session;
-      if (session.isLocked && !session.isClosed) throw new TypeError('the log cannot grow while this transaction has the lock; await commit() first');
-      return wait(session, this.kind, this.key, log, codec, { signal: this.signal, ...options });
-    };
+  #source<V>(log: string, codec: Codec<V>) {
+    return { session: this.#session, kind: this.kind, key: this.key, log, codec };
   }
 
   /** Work without a handler would fail, and be retried, without end. */
@@ -355,7 +372,7 @@ export class Entity<T = unknown> {
   #requireAttached<U>(definition: Definition<U> | undefined): void {
     // A transaction may run in a process without a server.
     if (definition?.isAttached === false && this.#session.kind === 'request') {
-      throw new TypeError(`no server runs the handlers of the kind ${definition.name}; pass it to attach(server, kinds)`);
+      throw new TypeError(`no server runs the handlers of the kind ${definition.name}; pass it to attach(server, kinds) or attachFetch(kinds)`);
     }
   }
 }

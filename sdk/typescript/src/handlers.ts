@@ -2,11 +2,12 @@
 import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from 'node:http';
 import { callerOf, WrongCaller } from './caller.js';
 import { running } from './calls.js';
-import { cancelWith } from './cancellation.js';
-import { DEFAULT_KIND, type Definition } from './definition.js';
+import { cancelWith, cancelWithSignal } from './cancellation.js';
+import { DEFAULT_KIND, Definition } from './definition.js';
 import { Entity } from './entity.js';
-import { FunkError } from './error.js';
+import { CalleeError, FunkError } from './error.js';
 import { Head, serverHead } from './head.js';
+import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
 import { isV2 } from './protocol.js';
 import { Session } from './session.js';
 
@@ -19,11 +20,13 @@ export type FastifyLike<Raw> = { raw: Raw };
 export interface Expected<T> {
   definition: Definition<T>;
   key: unknown;
+  /** Set for a registered handler. Its work may have been stored under a key that is no longer canonical. */
+  isPosted?: boolean;
 }
 
 /** Middleware and the handler of one request share its session, or the later one would see a stale value. */
 const SESSION = Symbol('funk session');
-type Incoming = { headers: AnyHeaders; [SESSION]?: Session };
+type Incoming = { headers: AnyHeaders; signal?: AbortSignal; [SESSION]?: Session };
 
 export function header(headers: AnyHeaders, name: string): string | undefined {
   return (typeof headers.get === 'function' ? headers.get(name) : (headers as IncomingHttpHeaders)[name])?.toString();
@@ -45,13 +48,19 @@ export function kindOf(headers: AnyHeaders): string {
   return (isV2(header(headers, 'funk-state') ?? '') && header(headers, 'funk-kind')) || DEFAULT_KIND;
 }
 
-/** Fails unless the proxy has locked the entity that the program has authorised. The error has no key, which may be a secret. */
-export function verify<T>(headers: AnyHeaders, { definition: { name }, key }: Expected<T>): void {
-  const hint = `give the proxy a route for this path, such as --route '/PATH/{key} kind=${name}'`;
-  if (typeof key !== 'string' && typeof key !== 'number') throw new FunkError(500, `the handler of the kind ${name} has no key; check the name of its parameter`);
+/** Fails unless the proxy has locked the entity that the program has authorised. A 500 has no key, which may be a secret. */
+export function verify<T>(headers: AnyHeaders, { definition, key, isPosted }: Expected<T>): void {
+  const { name } = definition;
+  const hint = `declare this path with attach() or the kind's option routes, and run "funk routes" again; or add --route '/PATH/{key} kind=${name}'`;
+  if (!isKey(key)) throw new FunkError(500, `the handler of the kind ${name} has no key; check the name of its parameter`);
   if (header(headers, 'funk-state') === undefined) throw new FunkError(500, `the request has no entity; send it through "funk dev" or "funk proxy --state", and ${hint}`);
   if (kindOf(headers) !== name) throw new FunkError(500, `the handler is for the kind ${name}, but the proxy has used ${kindOf(headers)}; ${hint}`);
-  if (ownership(headers).key !== String(key)) throw new FunkError(500, `the proxy has used another key than the handler of the kind ${name}; ${hint}`);
+  const written = ownership(headers).key;
+  if (!isPosted) definition.checkKey(written);
+  if (Number.isNaN(key)) throw new NoncanonicalKey();
+  if (written === String(key)) return;
+  if (isSpellingOf(written, key)) throw new NoncanonicalKey(String(key));
+  throw new FunkError(500, `the proxy has used another key than the handler of the kind ${name}; ${hint}`);
 }
 
 /** `response` is the one that the framework has, if any. */
@@ -69,7 +78,9 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
     else head.session = session;
     // A stream must not end as a success.
     session.onLateWrite = () => head.isStreaming && head.response.destroy();
-    cancelWith(head.response, session.controller, caller === 'job');
+    cancelWith(head.response, session.controller, caller === 'job' && !expected?.isPosted);
+  } else if (!existing && request.signal) {
+    cancelWithSignal(request.signal, session.controller);
   }
   // An older proxy passes on a client's.
   const failure = isV2(url) ? get('funk-failure') : undefined;
@@ -90,10 +101,10 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
 }
 
 /** Runs a handler. If it throws, its changes are discarded, even if an error handler then responds with success. */
-export async function runHandler<R>(session: Session, hasKind: boolean, handler: () => R): Promise<Awaited<R>> {
+export async function runHandler<R>(session: Session, handler: () => R): Promise<Awaited<R>> {
   try {
     // Tracking the context slows all promises of the process down, and only a `Kind` needs it.
-    return await (hasKind ? running.run(session, handler) : handler());
+    return await (Definition.isUsed ? running.run(session, handler) : handler());
   } catch (error) {
     await session.abort();
     throw error;
@@ -105,18 +116,21 @@ function fail(response: ServerResponse, error: unknown): void {
   if (response.writableEnded) return;
   if (response.headersSent) return void response.destroy();
   for (const name of response.getHeaderNames()) response.removeHeader(name);
+  if (error instanceof CalleeError && error.status !== 500) return void response.writeHead(error.status, { 'content-type': 'text/plain; charset=utf-8' }).end(error.message);
   // If the error is the proxy's, the client gets that in place of this.
   response.writeHead(500, { 'content-length': 0 }).end();
 }
 
-/** Opens the entity and runs its handler. Responds to a wrong caller, and throws all other errors. */
+const isClientMistake = (error: unknown) => error instanceof WrongCaller || error instanceof NoncanonicalKey;
+
+/** Opens the entity and runs its handler. Responds to a wrong caller or spelling, and throws all other errors. */
 export async function serveNode<T, R>(request: IncomingMessage, response: ServerResponse, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R) {
-  const { session, entity } = open<T>(request, response, expected);
   try {
-    return await runHandler(session, expected !== undefined, () => handler(entity));
+    const { session, entity } = open<T>(request, response, expected);
+    return await runHandler(session, () => handler(entity));
   } catch (error) {
-    if (!(error instanceof WrongCaller) || response.headersSent) throw error || new Error('the handler has thrown no error object');
-    return void response.writeHead(error.status, { 'content-type': 'text/plain' }).end(error.message);
+    if (!isClientMistake(error) || response.headersSent) throw error || new Error('the handler has thrown no error object');
+    return void response.writeHead(error.status, { 'content-type': 'text/plain; charset=utf-8' }).end(error.message);
   }
 }
 
@@ -141,7 +155,7 @@ export function makeNodeHandler<T, Request extends IncomingMessage, Response ext
  * Makes a handler for Express or `node:http` from one that also takes the request's entity.
  *
  * The changes commit when the response begins, unless its status is 400 or higher. If the handler throws before that, they are
- * discarded. The error goes to Express, or else is logged, and the response is 500.
+ * discarded. The error goes to Express, or else is logged, and the response is 500, or has the status of a refused call.
  */
 export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage, Response extends ServerResponse = ServerResponse>(
   handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,
@@ -150,16 +164,14 @@ export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage
 }
 
 export async function serveFetch<T, R extends Response>(request: Request, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
-  const { session, entity, isFirst } = open<T>(request, undefined, expected);
-  const { controller, writesHead } = session;
-  if (isFirst && !writesHead) request.signal.addEventListener('abort', () => controller.abort(request.signal.reason));
   try {
-    return await runHandler(session, expected !== undefined, async () => {
+    const { session, entity, isFirst } = open<T>(request, undefined, expected);
+    return await runHandler(session, async () => {
       const response = await session.untilResponse(() => handler(entity));
       if (!response?.headers) throw new TypeError('the handler of withEntity() must return a Response, whose status decides about the changes');
       if (!isFirst) return response;
       if (response.status >= 400) await session.abort();
-      if (writesHead) return response;
+      if (session.writesHead) return response;
       await session.close(response.status);
       const added = Object.entries(session.headers);
       if (added.length === 0) return response;
@@ -169,7 +181,7 @@ export async function serveFetch<T, R extends Response>(request: Request, expect
       return new Response(response.body, { status: response.status, statusText: response.statusText, headers }) as R;
     });
   } catch (error) {
-    if (error instanceof WrongCaller) return new Response(error.message, { status: error.status }) as R;
+    if (isClientMistake(error)) return new Response(error.message, { status: error.status }) as R;
     throw error;
   }
 }

@@ -22,15 +22,21 @@ const resultJson: Codec<unknown> = {
 
 /** With a field of the policy, the step is retried by itself. */
 export interface StepOptions<R> extends RetryPolicy {
+  /** The codec of the result: JSON by default. */
   codec?: Codec<R>;
 }
 
+/** What competes in `Job.race`. */
 export interface Race<V> {
+  /** The names of signals. */
   signals?: readonly string[];
+  /** The names of events. */
   events?: readonly string[];
   /** Each action gets its id, and a signal that aborts when it has lost. */
   steps?: Record<string, (id: string, signal: AbortSignal) => V | Promise<V>>;
+  /** When the race ends without a winner. */
   timeout?: When;
+  /** The codec of the winner's value: JSON by default. */
   codec?: Codec<V>;
 }
 
@@ -41,6 +47,7 @@ export interface Race<V> {
  * any other way, as when it has to wait or the store fails, they never settle: no `catch` and no `finally` runs, and `signal` aborts.
  */
 export class Job<T = unknown> extends Entity<T> {
+  /** The name of this job, with its suffix. */
   declare readonly jobName: string;
   readonly #session: Session;
   readonly #attempt: Attempt;
@@ -157,10 +164,12 @@ export class Job<T = unknown> extends Entity<T> {
     return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }
 
+  /** Makes the changes so far durable, and unlocks the key. It waits for a running `updateOnce`. */
   override commit(): Promise<void> {
     return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('commit')));
   }
 
+  /** Discards the changes since the last commit, and unlocks the key. It waits for a running `updateOnce`. */
   override rollback(): Promise<void> {
     return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
   }

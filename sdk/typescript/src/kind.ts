@@ -1,19 +1,31 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
-import { awaitResult, call, running, setSchedule, tail, wait, type CallOptions, type WaitOptions } from './calls.js';
+import { awaitResult, call, running, setSchedule, type CallOptions } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { Definition, type Derive, type KindOptions } from './definition.js';
 import { repetition, type Entity, type Repeat } from './entity.js';
+import { FunkError } from './error.js';
+import { reading } from './failures.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
+import { logIfIgnored } from './ignored.js';
 import type { Job } from './job.js';
-import type { Message, MessageType } from './messages.js';
+import type { Key } from './keys.js';
+import type { Message, MessageType, Rejection } from './messages.js';
 import { transactionOf, type TransactionOptions } from './outside.js';
 import { address, checkName, checkNewName, query } from './protocol.js';
 import { Index } from './queries.js';
+import { markKeyed } from './routes.js';
+import { tail, type TailOptions } from './tail.js';
 import type { Term } from './terms.js';
 
 /** Where a handler finds its key: the name of a parameter of its route, or a function. */
-export type KeyIn<Request> = string | ((request: Request) => string | undefined);
+export type KeyIn<Request> = string | ((request: Request) => Key | undefined);
+
+/** What the SDK uses of Hono's `Context`. */
+export interface HonoLike {
+  /** Its request. */
+  req: { raw: Request; param(name: string): string | undefined; valid(target: never): unknown };
+}
 
 function keyOf<Request extends object>(request: Request, key: KeyIn<Request>): unknown {
   return typeof key === 'function' ? key(request) : (request as { params?: Record<string, unknown> }).params?.[key];
@@ -33,6 +45,7 @@ export class Kind<T = unknown> {
 
   /** `name` is that of `kind=` in the routes. It is stored with each entity, so it must not change. */
   constructor(
+    /** The name under which its entities are stored. */
     readonly name: string,
     options: KindOptions<T> = {},
   ) {
@@ -58,7 +71,7 @@ export class Kind<T = unknown> {
     key: KeyIn<Request>,
     handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,
   ): (request: Request, response: Response, next?: Next) => Promise<void> {
-    return makeNodeHandler(handler, (request) => ({ definition: this.definition, key: keyOf(request, key) }));
+    return markKeyed(makeNodeHandler(handler, (request) => ({ definition: this.definition, key: keyOf(request, key) })), this.definition, key);
   }
 
   /** Makes a handler for Fastify, which sends its result. */
@@ -66,16 +79,46 @@ export class Kind<T = unknown> {
     key: KeyIn<Request>,
     handler: (entity: Entity<T>, request: Request, reply: Reply) => unknown,
   ): (request: Request, reply: Reply) => Promise<unknown> {
-    return async (request, reply) => serveNode(request.raw, reply.raw, { definition: this.definition, key: keyOf(request, key) }, (entity) => handler(entity, request, reply));
+    const serve = async (request: Request, reply: Reply) =>
+      serveNode(request.raw, reply.raw, { definition: this.definition, key: keyOf(request, key) }, (entity) => handler(entity, request, reply));
+    return markKeyed(serve, this.definition, key);
+  }
+
+  /** Makes a handler for Hono. If a validator has converted the parameter, the key is its result. */
+  honoHandler<Context extends HonoLike, R extends Response>(key: KeyIn<Context>, handler: (entity: Entity<T>, context: Context) => R | Promise<R>): (context: Context) => Promise<R> {
+    const serve = async (context: Context) => {
+      const { req } = context;
+      const found = typeof key === 'function' ? key(context) : (keyOf({ params: req.valid('param' as never) }, key) ?? req.param(key));
+      return serveFetch(req.raw, { definition: this.definition, key: found }, (entity) => handler(entity, context));
+    };
+    return markKeyed(serve, this.definition, key);
+  }
+
+  /** Makes a route handler for Next.js or `Bun.serve`. A `FunkError` with another status than 500 becomes the response. */
+  fetchHandler<In extends Request = Request, Context = unknown>(
+    key: KeyIn<In>,
+    handler: (entity: Entity<T>, request: In, context: Context) => Response | Promise<Response>,
+  ): (request: In, context: Context) => Promise<Response> {
+    const serve = async (request: In, context: Context) => {
+      try {
+        // Bun has the parameters in the request, and Next.js has a promise of them in the context.
+        const found = keyOf(request, key) ?? (typeof key === 'string' ? keyOf({ params: await (context as { params?: unknown })?.params }, key) : undefined);
+        return await serveFetch(request, { definition: this.definition, key: found }, (entity) => handler(entity, request, context));
+      } catch (error) {
+        if (!(error instanceof FunkError) || error.status < 400 || error.status === 500) throw error;
+        return new Response(error.message, { status: error.status });
+      }
+    };
+    return markKeyed(serve, this.definition, key);
   }
 
   /** Runs `handler` with the entity of a fetch-style request. See the function `withEntity`. */
-  withEntity<R extends Response = Response>(request: Request, key: string | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
+  withEntity<R extends Response = Response>(request: Request, key: Key | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
     return serveFetch(request, { definition: this.definition, key }, handler);
   }
 
   /** The key and the epoch of a request, such as the upgrade to a WebSocket, for later calls of `transaction`. */
-  ownership(headers: AnyHeaders, key: string | undefined): { key: string; epoch: string } {
+  ownership(headers: AnyHeaders, key: Key | undefined): { key: string; epoch: string } {
     verify(headers, { definition: this.definition, key });
     return ownership(headers);
   }
@@ -85,9 +128,25 @@ export class Kind<T = unknown> {
     return transactionOf(this.definition, key, work, options);
   }
 
-  /** Handles a type of message, whether it is sent or called. To reject a call, throw a `FunkError` with a status of 4xx. */
+  /**
+   * Handles a type of message, whether it is sent or called.
+   *
+   * To refuse it, throw a `FunkError` or your framework's HTTP exception. A caller gets any status. A sent message is rejected for good
+   * by 4xx, except for 408, 425 and 429, and retried after any other error.
+   */
   on<M, Reply>(type: MessageType<M, Reply>, handler: (entity: Entity<T>, message: M) => Reply | Promise<Reply>): this {
-    this.definition.register('message', type.type, (entity, message) => handler(entity, type.read(message)));
+    this.definition.register('message', type.type, async (entity, { message, isCall }: { message: Message; isCall: boolean }) => {
+      const reply = await handler(entity, reading(() => type.read(message)));
+      return isCall ? type.encodeReply(reply) : undefined;
+    });
+    return this;
+  }
+
+  /** Handles the rejection of each message of this type that an entity of this kind has sent. Such a message has at most 256 KiB. */
+  onRejected<M, Reply>(type: MessageType<M, Reply>, handler: (entity: Entity<T>, message: M, rejection: Rejection) => unknown): this {
+    this.definition.register('rejection', type.type, (entity, { message, rejection }: { message: Message; rejection: Rejection }) =>
+      handler(entity, reading(() => type.read(message)), rejection),
+    );
     return this;
   }
 
@@ -104,7 +163,7 @@ export class Kind<T = unknown> {
    */
   schedule(key: string, timer: string, repeat: Repeat): this {
     this.definition.handler('timer', checkNewName(timer));
-    void setSchedule(timer, [address(this.name, key), query({ timer }), repetition(repeat)].join('&'));
+    void setSchedule(timer, [address(this.name, this.definition.checkKey(key)), query({ timer }), repetition(repeat)].join('&'));
     return this;
   }
 
@@ -115,7 +174,7 @@ export class Kind<T = unknown> {
    * `TimeoutError` after `timeout` seconds.
    */
   async jobResult<R>(key: string, job: string, { timeout = 20, codec = json }: { timeout?: number; codec?: Codec<R> } = {}): Promise<R | undefined> {
-    const stored = await awaitResult(running.getStore(), this.name, key, job, timeout);
+    const stored = await awaitResult(running.getStore(), this.name, this.definition.checkKey(key), job, timeout);
     return stored === undefined ? undefined : codec.decode(stored);
   }
 
@@ -135,15 +194,25 @@ export class Kind<T = unknown> {
   /**
    * Runs the handler of a message on the owner of `key`, and returns its reply once its changes are durable. It works on any node.
    *
-   * A call that would wait for its own caller fails with status 508.
+   * It takes effect once, also when the message, timer, step, or request with an `Idempotency-Key` that makes it runs again, if that
+   * is within `--keep-idempotency-keys` and with the same data. Anywhere else, pass `idempotencyKey`.
+   *
+   * It rejects with a `FunkError` that has the status of the handler's error, or 508 if it would wait for its own caller.
    */
-  async call<Reply>(key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
-    this.definition.handler('message', message.type);
-    return call(running.getStore(), this.name, key, message, options);
+  call<Reply>(key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+    const run = async () => {
+      this.definition.handler('message', message.type);
+      return call(running.getStore(), this.name, this.definition.checkKey(key), message, options);
+    };
+    return logIfIgnored(run());
   }
 
-  /** The durable entries of an entity's log, each once and in order, until the signal aborts. It works on any node. */
-  tail<V>(key: string, log: string, { codec = json, ...options }: Omit<WaitOptions, 'timeout'> & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
-    return tail((options) => wait(undefined, this.name, key, log, codec, options), options);
+  /**
+   * The durable entries of an entity's log, each once and in order, until the signal aborts. It works on any node.
+   *
+   * Throws `LogEnded` when the entity is deleted, and `LogTrimmed` after a gap.
+   */
+  tail<V>(key: string, log: string, { codec = json, ...options }: TailOptions & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
+    return tail({ session: running.getStore(), kind: this.name, key: this.definition.checkKey(key), log, codec }, options);
   }
 }

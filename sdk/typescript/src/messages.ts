@@ -1,14 +1,23 @@
 // Typed messages, for `send` and `call`.
-import { json } from './codecs.js';
+import { json, type Codec } from './codecs.js';
+import { bodyOf, type Body, type Stored } from './protocol.js';
 import { checked } from './readback.js';
+import { unescapeBytes } from './terms.js';
 import { Versions, type Versioning } from './versions.js';
 
 declare const REPLY: unique symbol;
+const OPTIONS = Symbol('funk message options');
+
+/** The type of the message with which the proxy reports a rejection. */
+export const REJECTED = 'funk.rejected';
 
 /** A message with the name and the version of its type. `Reply` is what a call of it returns. */
 export interface Message<T = unknown, Reply = unknown> {
+  /** The name of its type. */
   readonly type: string;
+  /** The version of its type in the sender. */
   readonly version: number;
+  /** What the handler gets. */
   readonly data: T;
   readonly [REPLY]?: Reply;
 }
@@ -16,17 +25,64 @@ export interface Message<T = unknown, Reply = unknown> {
 /** Makes messages, and names them in `Kind.on`. */
 export interface MessageType<T, Reply> {
   (data: T): Message<T, Reply>;
+  /** The name that is stored with each message. */
   readonly type: string;
   /** The data of a message of this type, migrated to the present version. */
   read(message: Message): T;
+  /** @internal */
+  encodeReply(reply: Reply): string | undefined;
 }
 
-/** Declares a type of message. Its name is stored with each message, so it must not change. Data and replies are JSON. */
-export function message<T = void, Reply = void>(type: string, options?: Versioning<T>): MessageType<T, Reply> {
+/** The version and the codecs of a type of message. */
+export interface MessageOptions<T, Reply> extends Versioning<T> {
+  /** The codec of its data: `json` by default. Raise the version when you add one. */
+  codec?: Codec<T>;
+  /** The codec of the reply to a call: `json` by default. */
+  replyCodec?: Codec<Reply>;
+}
+
+/** Who has rejected a message, and why. */
+export interface Rejection {
+  /** The receiver's kind. */
+  kind: string;
+  /** The receiver's key. */
+  key: string;
+  /** The status of the error that its handler has thrown. */
+  status: number;
+  /** The message of that error. */
+  reason: string;
+}
+
+/** Data as JSON, or as the output of another codec. */
+type Payload = { data: unknown; encoding?: string };
+
+function pack<T>(data: T, codec: Codec<T> = json): Payload {
+  if (codec === json) return { data };
+  const stored = checked(codec).encode(data);
+  return typeof stored === 'string' ? { data: stored, encoding: 'text' } : { data: Buffer.from(stored).toString('base64'), encoding: 'base64' };
+}
+
+function unpack<T>({ data, encoding }: Payload, codec: Codec<T> = json): T {
+  if (encoding === undefined) return data as T;
+  if (codec === json || typeof data !== 'string' || !['text', 'base64'].includes(encoding)) {
+    throw new TypeError('the message or reply was written with another codec; declare its type in the same way on both sides');
+  }
+  return codec.decode(encoding === 'text' ? data : new Uint8Array(Buffer.from(data, 'base64')));
+}
+
+const optionsOf = <T, Reply>(message: Message<T, Reply>): MessageOptions<T, Reply> => Reflect.get(message, OPTIONS) ?? {};
+
+/** Declares a type of message. Its name is stored with each message, so it must not change. */
+export function message<T = void, Reply = void>(type: string, options: MessageOptions<T, Reply> = {}): MessageType<T, Reply> {
   if (typeof type !== 'string' || !type) throw new TypeError('a type of message needs a name');
+  if (type === REJECTED) throw new TypeError(`the name ${REJECTED} is reserved; use onRejected()`);
+  const { codec, replyCodec } = options;
   const versions = new Versions(`the message ${type}`, options);
-  const read = ({ version, data }: Message) => versions.read(version, () => data);
-  return Object.assign((data: T) => ({ type, version: versions.current, data }), { type, read });
+  return Object.assign((data: T) => ({ type, version: versions.current, data, ...((codec ?? replyCodec) && { [OPTIONS]: options }) }), {
+    type,
+    read: (message: Message) => versions.read(message.version, () => unpack(message, codec)),
+    encodeReply: (reply: Reply) => (reply === undefined ? undefined : (strictJson.encode(pack(reply, replyCodec)) as string)),
+  });
 }
 
 const strictJson = checked<unknown>(json);
@@ -35,15 +91,22 @@ const isMessage = (value?: Partial<Message> | null): value is Message => typeof 
 
 /** One that no handler can read would block its inbox. */
 export function encodeMessage(message: Message): string {
-  if (typeof message === 'object' && isMessage(message)) return strictJson.encode(message) as string;
+  if (typeof message === 'object' && isMessage(message)) {
+    return strictJson.encode({ type: message.type, version: message.version, ...pack(message.data, optionsOf(message).codec) }) as string;
+  }
   throw new TypeError("this is no message; declare its type with const Name = message('Name'), and pass Name(data)");
 }
 
-export function encodeReply(data: unknown): string {
-  return strictJson.encode({ data }) as string;
+export function decodeReply<Reply>(message: Message<unknown, Reply>, body: string): Reply {
+  return body ? unpack(json.decode(body), optionsOf(message).replyCodec) : (undefined as Reply);
 }
 
-export function decodeMessage(body: Uint8Array): Message {
+export function decodeRejection(notice: Message): { message: Message; rejection: Rejection } {
+  const { kind, key, status, reason, ...body } = notice.data as Rejection & Body;
+  return { message: decodeMessage(bodyOf(body)), rejection: { kind, key: unescapeBytes(key).toString(), status, reason } };
+}
+
+export function decodeMessage(body: Stored): Message {
   const decoded = json.decode<Partial<Message> | null>(body);
   if (isMessage(decoded)) return decoded;
   throw new TypeError('the message has no type and version; send it with send(kind, key, message)');

@@ -1,81 +1,133 @@
-// Transactions outside any request. Those of one entity take turns.
+// Transactions outside any request. Those of one entity take turns, and share commits.
+import type { IncomingHttpHeaders } from 'node:http';
 import { running } from './calls.js';
 import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
-import { FunkError } from './error.js';
+import { PlatformError } from './error.js';
 import { logIfIgnored } from './ignored.js';
-import { address, query, request, requireV2, secretUrl } from './protocol.js';
+import { address, query, request, requireV2, secretUrl, type Reply } from './protocol.js';
 import { Session } from './session.js';
 
 /** The proxy's default `--lock-timeout`, after which a transaction can no longer commit. */
 const MAX_TURN_MS = 30_000;
 /** Keeps a fast sender from taking all memory. */
-const MAX_WAITING = 4096;
+const MAX_WAITING = 16_384;
 
+/** The options of a transaction outside a request. */
 export interface TransactionOptions {
   /** Fail with 412 if the key has changed its owner since this epoch. */
   epoch?: string | undefined;
+  /**
+   * Let reads return what the transactions before have written, although it is not durable yet. Many updates of one value then share commits.
+   *
+   * Use it only if `work` passes what it reads to nothing but the entity, its result and `afterCommit`.
+   */
+  pipelined?: boolean | undefined;
 }
 
-/** For each entity that has transactions: the end of the last turn, how many have not ended, and the session whose turn it is. */
-const queues = new Map<string, { last: Promise<void>; length: number; session?: Session }>();
+/** The place of one transaction in its queue. */
+interface Turn {
+  /** The parameters that begin it. */
+  parameters: string;
+  /** Gets the headers of the transaction, if the one before has begun it already. */
+  start(begun?: IncomingHttpHeaders): void;
+  session?: Session;
+}
 
-/** Waits for the transactions that were begun before. The result ends the turn. */
-async function takeTurn(name: string): Promise<() => void> {
-  const queue = queues.get(name) ?? { last: Promise.resolve(), length: 0 };
-  // A nested transaction would wait for the one that awaits it.
-  if (queue.session?.isClosed === false && queue.session === running.getStore()) return () => {};
-  if (queue.length > MAX_WAITING) throw new FunkError(503, `${MAX_WAITING} transactions are waiting for this entity; begin them more slowly`);
-  const previous = queue.last;
-  let end = () => {};
-  queue.last = new Promise<void>((resolve) => (end = resolve)).then(() => void (--queue.length === 0 && queues.delete(name)));
-  queue.length++;
+/** The transactions of one entity. */
+class Queue {
+  /** The first is running, and the others wait. */
+  readonly #turns: Turn[] = [];
+  /** Settles when all submitted transactions have their outcomes. */
+  #submitted: Promise<unknown> = Promise.resolve();
+  /** How many transactions have not returned. */
+  size = 0;
+
+  enter(turn: Turn): void {
+    const current = this.#turns[0]?.session;
+    // A nested transaction would wait for the one that awaits it.
+    const isNested = current?.isClosed === false && current === running.getStore();
+    if (isNested || this.#turns.push(turn) === 1) turn.start();
+  }
+
+  /** Returns whether it was this transaction's turn. */
+  leave(turn: Turn, next?: IncomingHttpHeaders): boolean {
+    if (this.#turns[0] !== turn) return false;
+    this.#turns.shift();
+    this.#turns[0]?.start(next);
+    return true;
+  }
+
+  /** Commits, and starts the next transaction as soon as this one has its place in the order. */
+  async submit(turn: Turn, url: string, body: string): Promise<Reply> {
+    const next = this.#turns[0] === turn ? this.#turns[1] : undefined;
+    let earlier: Promise<unknown> | undefined;
+    const onHead = (headers: IncomingHttpHeaders) => {
+      earlier = this.#submitted;
+      this.#submitted = outcome.catch(() => {});
+      const isHandedOver = this.leave(turn, headers.location ? headers : undefined);
+      if (headers.location && !isHandedOver) request('POST', `${headers.location}/rollback`).catch(() => {});
+    };
+    // The outcomes arrive on different connections, but the callbacks of `afterCommit` must run in order.
+    const outcome = request('POST', `${url}/submit${next ? `?${next.parameters}` : ''}`, { body, onHead }).finally(() => earlier);
+    const reply = JSON.parse((await outcome).text) as Reply;
+    if (reply.status >= 300) throw new PlatformError(reply.status, reply.text ?? '');
+    return reply;
+  }
+}
+
+const queues = new Map<string, Queue>();
+
+async function begin(kind: string, parameters: string): Promise<IncomingHttpHeaders> {
+  const secret = await secretUrl();
+  if (kind !== DEFAULT_KIND) requireV2(secret, 'kinds');
+  return (await request('POST', `${secret}?${parameters}`)).headers;
+}
+
+async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch, pipelined }: TransactionOptions, definition?: Definition<T>): Promise<R> {
+  const name = address(kind, definition?.checkKey(key) ?? key);
+  const turn: Turn = { parameters: `${name}&${query({ epoch, pipelined: pipelined || undefined })}`, start() {} };
+  const queue = queues.get(name) ?? new Queue();
+  if (queue.size > MAX_WAITING) throw new PlatformError(503, `${MAX_WAITING} transactions are waiting for this entity; begin them more slowly`);
   queues.set(name, queue);
-  await previous;
-  const timer = setTimeout(end, MAX_TURN_MS).unref();
-  return () => {
-    clearTimeout(timer);
-    end();
-  };
-}
-
-async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, epoch?: string, definition?: Definition<T>): Promise<R> {
-  const name = address(kind, key);
-  const endTurn = await takeTurn(name);
-  let session: Session | undefined;
+  queue.size++;
+  const begun = await new Promise<IncomingHttpHeaders | undefined>((start) => queue.enter(Object.assign(turn, { start })));
+  const leave = () => queue.leave(turn);
+  const timer = setTimeout(leave, MAX_TURN_MS).unref();
   try {
-    const secret = await secretUrl();
-    if (kind !== DEFAULT_KIND) requireV2(secret, 'kinds');
-    const { headers } = await request('POST', `${secret}?${name}&${query({ epoch })}`);
-    session = new Session(headers.location ?? '', 'outside');
-    session.onEnd = endTurn;
-    const queue = queues.get(name);
-    if (queue && queue.session?.isClosed !== false) queue.session = session;
+    const headers = begun ?? (await begin(kind, turn.parameters));
+    const session = (turn.session = new Session(headers.location ?? '', 'outside'));
+    session.onEnd = leave;
+    session.cursor = headers['funk-cursor']?.toString();
+    // A proxy before 0.1.3 has neither.
+    if (session.cursor) session.submit = (url, body) => queue.submit(turn, url, body);
     const result = await running.run(session, work, new Entity(session, { kind, key, epoch: String(headers['funk-epoch']) }, definition));
     await (session.isClosed ? session.ended : session.end('commit'));
     return result;
   } catch (error) {
-    await session?.abort();
+    await turn.session?.abort();
     throw error;
   } finally {
-    endTurn();
+    clearTimeout(timer);
+    leave();
+    if (--queue.size === 0) queues.delete(name);
   }
 }
 
-export function transactionOf<T, R>(definition: Definition<T>, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch }: TransactionOptions = {}): Promise<R> {
-  return logIfIgnored(run(definition.name, key, work, epoch, definition));
+export function transactionOf<T, R>(definition: Definition<T>, key: string, work: (entity: Entity<T>) => R | Promise<R>, options: TransactionOptions = {}): Promise<R> {
+  return logIfIgnored(run(definition.name, key, work, options, definition));
 }
 
 /**
  * Runs one transaction outside a request, and returns once it is durable. If `work` throws, nothing changes. The transactions that this
- * process begins for one entity run in that order.
+ * process begins for one entity run in that order, and share commits.
  *
  * Fails with status 421 if another node owns the key, 412 if the key has changed its owner since `epoch`, and 503 while it moves.
  */
 export function transaction<T, R>(
   key: string,
   work: (entity: Entity<T>) => R | Promise<R>,
-  { epoch, kind = DEFAULT_KIND }: TransactionOptions & { kind?: string } = {},
+  { kind = DEFAULT_KIND, ...options }: TransactionOptions & { kind?: string } = {},
 ): Promise<R> {
-  return logIfIgnored(run(kind, key, work, epoch));
+  return logIfIgnored(run(kind, key, work, options));
 }

@@ -1,27 +1,36 @@
-// Takes what the proxy posts for kinds before any middleware can see it, and runs the registered handlers.
+// Runs the registered handlers for what the proxy posts, under any server.
 import type { IncomingMessage, ServerResponse } from 'node:http';
-import type { Server } from 'node:net';
-import { buffer } from 'node:stream/consumers';
 import { Attempt } from './attempt.js';
 import { callerOf } from './caller.js';
+import { cancelAtShutdown } from './cancellation.js';
 import type { Definition } from './definition.js';
-import { FunkError } from './error.js';
+import type { Entity } from './entity.js';
 import { isExcused } from './failures.js';
-import { header, kindOf, open, ownership, runHandler } from './handlers.js';
+import { header, kindOf, open, ownership, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
 import type { Kind } from './kind.js';
-import { decodeMessage, encodeReply } from './messages.js';
+import { decodeMessage, decodeRejection, REJECTED } from './messages.js';
+import { declareRoutes, type Endpoint } from './routes.js';
+import { isRejection, statusOf } from './statuses.js';
 
-const PATH = '/.funk';
+/** A kind with any type of value. */
+// eslint-disable-next-line @typescript-eslint/no-explicit-any -- Kind is invariant in its type.
+export type AnyKind = Kind<any>;
 
-function respond(response: ServerResponse, status: number, body = ''): void {
-  response.statusCode = status;
-  if (body) response.setHeader('content-type', status < 400 ? 'application/json' : 'text/plain; charset=utf-8');
-  response.end(body);
+export type Responder = (status: number, body?: string, headers?: Record<string, string>) => void;
+
+/** One request of the proxy. */
+interface Exchange {
+  request: IncomingMessage | Request;
+  response?: ServerResponse;
+  read(): Promise<Uint8Array>;
+  respond: Responder;
 }
 
 /** What follows the colon in the name of a timer or job. */
 const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
+
+const reasonOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
 
 /** This status uses up no attempt, because another version of the program may be able to run the job. */
 const EXCUSED = 501;
@@ -32,69 +41,94 @@ function handleJob(definition: Definition<unknown>, job: Job): unknown {
   return handler(job as never, suffix(job.jobName) as never);
 }
 
-async function serve(definition: Definition<unknown>, caller: string, request: IncomingMessage, response: ServerResponse): Promise<void> {
-  const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key });
-  const attempt = caller === 'job' ? new Attempt(session, 'funk-steps' in request.headers) : undefined;
+/** Returns the encoded reply of a call, if it has one. */
+async function handleMessage(definition: Definition<unknown>, entity: Entity, body: Uint8Array, isCall: boolean): Promise<string | undefined> {
+  const message = decodeMessage(body);
+  if (message.type !== REJECTED) return definition.handler('message', message.type)(entity as never, { message, isCall } as never) as Promise<string | undefined>;
+  const notice = decodeRejection(message);
+  return void (await definition.handler('rejection', notice.message.type)(entity as never, notice as never));
+}
+
+async function run(definition: Definition<unknown>, caller: string, { request, response, read, respond }: Exchange): Promise<void> {
+  const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key, isPosted: true });
+  const attempt = caller === 'job' ? new Attempt(session, header(request.headers, 'funk-steps') !== undefined) : undefined;
   const job = attempt && new Job(session, origin, definition, attempt);
   // A shutdown must not count as a crash of the job.
-  const stop = () => response.destroyed || respond(response, EXCUSED, 'the job was stopped');
-  job?.signal.addEventListener('abort', stop);
+  const stop = () => respond(EXCUSED, 'the work was stopped', { connection: 'close' });
+  if (entity.signal.aborted) return stop();
+  entity.signal.addEventListener('abort', stop);
+  const ignoreShutdown = job && cancelAtShutdown(session.controller);
   try {
-    const reply = await runHandler(session, true, async () => {
+    const reply = await runHandler(session, async () => {
       if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';
         return void (await definition.handler(caller, name)(entity as never, suffix(name) as never));
       }
-      const message = decodeMessage(await buffer(request));
-      const data = await definition.handler('message', message.type)(entity as never, message as never);
-      return caller === 'call' && data !== undefined ? encodeReply(data) : undefined;
+      return handleMessage(definition, entity, await read(), caller === 'call');
     });
-    // Tells the proxy that a handler has responded, and not a route that takes every path. The session replaces it if it has changes.
-    response.setHeader('funk-changes', '[]');
     // A job that returns because of its signal has not ended.
-    if (!entity.signal.aborted) respond(response, reply === undefined ? 204 : 200, reply);
-  } catch (error) {
     if (entity.signal.aborted) return;
+    const status = reply === undefined ? 204 : 200;
+    await session.close(status);
+    // Tells the proxy that a handler has responded, and not a route that takes every path.
+    session.headers['funk-changes'] ??= '[]';
+    if (!entity.signal.aborted) respond(status, reply, session.writesHead ? undefined : session.headers);
+  } catch (error) {
+    session.isCutOff = true;
+    if (entity.signal.aborted) return;
+    const isRejected = caller === 'message' && isRejection(error);
     const failed = job && (isExcused(error) || !definition.findHandler('job', job.jobName)) ? EXCUSED : 500;
-    const status = caller === 'call' && error instanceof FunkError && error.status >= 400 && error.status < 600 ? error.status : failed;
+    const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
     if (status >= 500) console.error(error);
-    respond(response, status, error instanceof Error ? error.message : String(error));
+    respond(status, reasonOf(error), isRejected ? { 'funk-rejected': 'true' } : undefined);
   } finally {
-    job?.signal.removeEventListener('abort', stop);
+    entity.signal.removeEventListener('abort', stop);
     attempt?.cutOff();
+    ignoreShutdown?.();
   }
 }
 
-/**
- * Makes a server run the handlers of these kinds for their timers, messages, calls, jobs and indexes, which pass none of its middleware.
- *
- * `server` is the result of Express's `app.listen`, Hono's `serve` or `createServer`, or Fastify's `app.server`.
- */
-// eslint-disable-next-line @typescript-eslint/no-explicit-any -- Kind is invariant in its type.
-export function attach<S extends Server>(server: S, kinds: readonly Kind<any>[]): S {
-  if (typeof server?.getConnections !== 'function') throw new TypeError("attach() needs a server: the result of app.listen(), or Fastify's app.server");
-  const definitions = new Map<string, Definition<unknown>>();
-  for (const { name, definition } of kinds) {
-    if (definitions.has(name)) throw new TypeError(`two kinds are called ${name}`);
-    definitions.set(name, definition);
-    definition.isAttached = true;
+/** The kinds whose handlers one server runs. */
+export class Registry {
+  readonly #definitions = new Map<string, Definition<unknown>>();
+
+  constructor(
+    kinds: readonly AnyKind[],
+    private readonly findEndpoints: () => Endpoint[],
+  ) {
+    for (const { name, definition } of kinds) {
+      if (this.#definitions.has(name)) throw new TypeError(`two kinds are called ${name}`);
+      this.#definitions.set(name, definition);
+      definition.isAttached = true;
+    }
   }
 
-  function take(request: IncomingMessage, response: ServerResponse): boolean {
-    const [caller, kind] = [callerOf((name) => header(request.headers, name)), kindOf(request.headers)];
-    const isPosted = !['client', 'hook'].includes(caller) && 'funk-state' in request.headers;
-    const definition = isPosted ? definitions.get(kind) : undefined;
-    if (definition) serve(definition, caller, request, response).catch((error: Error) => respond(response, 500, error.message));
-    else if (request.url !== PATH) return false;
-    else if (isPosted) respond(response, caller === 'job' ? EXCUSED : 500, `the program has no kind ${kind}; pass it to attach()`);
-    else respond(response, 403, 'this path is reserved for the proxy');
-    return true;
+  /** Whether a request is for `serve`. `isReserved` says whether its path is `/.funk`. */
+  accepts(headers: AnyHeaders, isReserved: boolean): boolean {
+    const caller = callerOf((name) => header(headers, name));
+    if (caller === 'routes') return isReserved;
+    const isPosted = !['client', 'hook'].includes(caller) && header(headers, 'funk-state') !== undefined;
+    return isPosted && (isReserved || this.#definitions.has(kindOf(headers)));
   }
 
-  const emit = server.emit.bind(server) as (event: string, ...parameters: unknown[]) => boolean;
-  server.emit = (event: string, ...parameters: unknown[]) =>
-    (event === 'request' && take(...(parameters as [IncomingMessage, ServerResponse]))) || emit(event, ...parameters);
-  return server;
+  /** Responds, also after an error. */
+  async serve(exchange: Exchange): Promise<void> {
+    const { request, respond } = exchange;
+    const caller = callerOf((name) => header(request.headers, name));
+    const kind = kindOf(request.headers);
+    const definition = this.#definitions.get(kind);
+    try {
+      if (caller === 'routes') respond(200, JSON.stringify({ routes: this.#routes() }));
+      else if (definition) await run(definition, caller, exchange);
+      else respond(caller === 'job' ? EXCUSED : 500, `the program has no kind ${kind}; pass it to attach() or attachFetch()`);
+    } catch (error) {
+      respond(500, reasonOf(error));
+    }
+  }
+
+  #routes(): string[] {
+    return declareRoutes([...this.#definitions.values()].flatMap(({ routes }) => routes), this.findEndpoints());
+  }
 }

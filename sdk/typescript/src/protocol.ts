@@ -1,7 +1,7 @@
 // The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
 import { readFile } from 'node:fs/promises';
 import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
-import { FunkError } from './error.js';
+import { CalleeError, FunkError, PlatformError } from './error.js';
 
 const MAX_BATCH_BYTES = 2 << 20;
 const MAX_BATCH_OPERATIONS = 4096;
@@ -18,20 +18,26 @@ export type Reply = Body & { status: number };
 // not block the lock's holder.
 const agent = new Agent({ keepAlive: true });
 
-export function request(
-  method: Method,
-  url: string,
-  { body = '', ...options }: { body?: string; headers?: Record<string, string>; signal?: AbortSignal | undefined } = {},
-): Promise<{ text: string; headers: IncomingHttpHeaders }> {
+export interface RequestOptions {
+  body?: string;
+  headers?: Record<string, string>;
+  signal?: AbortSignal | undefined;
+  /** Gets the headers of a success before its body has arrived. */
+  onHead?: (headers: IncomingHttpHeaders) => void;
+}
+
+export function request(method: Method, url: string, { body = '', onHead, ...options }: RequestOptions = {}): Promise<{ text: string; headers: IncomingHttpHeaders }> {
   return new Promise((resolve, reject) => {
     const [, port, path] = /^http:\/\/127\.0\.0\.1:(\d+)(\/[0-9a-f]{32}[/?].*)$/.exec(url) ?? [];
     if (!path) throw new FunkError(500, 'the state URL is not from a funk proxy; let only the proxy reach this program');
     const call = httpRequest({ ...options, host: '127.0.0.1', port, path, method, agent }, (response) => {
       const { statusCode = 500, headers } = response;
+      const Failure = headers['funk-handled'] ? CalleeError : PlatformError;
+      if (statusCode < 300) onHead?.(headers);
       let text = '';
       response.setEncoding('utf8').on('error', reject);
       response.on('data', (chunk: string) => (text += chunk));
-      response.on('end', () => (statusCode >= 300 ? reject(new FunkError(statusCode, text)) : resolve({ text, headers })));
+      response.on('end', () => (statusCode >= 300 ? reject(new Failure(statusCode, text)) : resolve({ text, headers })));
     });
     call.on('error', reject).end(body);
   });
@@ -71,21 +77,25 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
   return text ?? Buffer.from(base64, 'base64');
 }
 
+/** Sends a batch, and returns the reply to its last operation. */
+export type SendBatch = (url: string, body: string) => Promise<Reply>;
+
+const sendBatch: SendBatch = async (url, body) => (JSON.parse((await request('POST', `${url}/batch`, { body })).text) as Reply[]).at(-1) ?? { status: 204 };
+
 /** Runs the operations in as few batches as possible. Returns the reply to the last one. */
-export async function run(url: string, operations: string[]): Promise<Reply> {
+export async function run(url: string, operations: string[], sendLast = sendBatch): Promise<Reply> {
   let batch: string[] = [];
   let size = 1;
-  const send = () => request('POST', `${url}/batch`, { body: `[${batch.join()}]` });
   for (const next of operations) {
     const added = Buffer.byteLength(next) + 1;
     if (size + added > MAX_BATCH_BYTES || batch.length === MAX_BATCH_OPERATIONS) {
-      await send();
+      await sendBatch(url, `[${batch.join()}]`);
       [batch, size] = [[], 1];
     }
     batch.push(next);
     size += added;
   }
-  return (JSON.parse((await send()).text) as Reply[]).at(-1) ?? { status: 204 };
+  return sendLast(url, `[${batch.join()}]`);
 }
 
 /** Stops the code that awaits it. Each is a new one, so that the garbage collector can free that code. */
@@ -108,7 +118,7 @@ export function checkName(name: string): string {
 /** Checks the name of a timer, job or signal that is being set. */
 export function checkNewName(name: string): string {
   if (checkName(name).length <= MAX_NAME_BYTES) return name;
-  throw new FunkError(413, `a name has at most ${MAX_NAME_BYTES} characters, but "${name.slice(0, 40)}..." has ${name.length}`);
+  throw new PlatformError(413, `a name has at most ${MAX_NAME_BYTES} characters, but "${name.slice(0, 40)}..." has ${name.length}`);
 }
 
 /** Encodes a key or an item. A missing one must not become "undefined". */

@@ -9,15 +9,19 @@ export type Prefix<K> = K extends string ? string : K extends Uint8Array ? Uint8
 
 /** Conditions on terms of the type `K`, all of which must hold. */
 export interface Query<K = Term> {
+  /** Only this term. `undefined` is an error. */
   equal?: K;
   /** Leave it out for all terms: `undefined` is an error. */
   prefix?: Prefix<K> | undefined;
   /** The inclusive lower bound. */
   from?: K | Prefix<K> | undefined;
+  /** The exclusive lower bound. */
   after?: K | Prefix<K> | undefined;
   /** The inclusive upper bound. */
   through?: K | Prefix<K> | undefined;
+  /** The exclusive upper bound. */
   before?: K | Prefix<K> | undefined;
+  /** Begin with the highest term. */
   reverse?: boolean | undefined;
   /** The size of a page: 100 by default, and at most 1,000. */
   limit?: number | undefined;
@@ -27,15 +31,19 @@ export interface Query<K = Term> {
   values?: boolean | undefined;
 }
 
+/** One match of a query. */
 export interface Found<V = undefined> {
+  /** The entity's key. */
   key: string;
   /** The encoded term that has matched. */
   term: Uint8Array;
+  /** Its durable value, if the query has `values: true`. */
   value: V;
 }
 
 /** Ordered by term, and then by key. A page can be short or empty although `next` is set. */
 export interface Page<V = undefined> {
+  /** The matches. */
   entries: Found<V>[];
   /** The cursor of the next page, unless this is the last. */
   next: string | undefined;
@@ -70,6 +78,7 @@ export class Index<V, K = Term> {
 
   /** One page. It fails with status 503 while the index is incomplete. */
   find(query: Query<K> & { values: true }): Promise<Page<V>>;
+  /** One page, without the values. */
   find(query?: Query<K>): Promise<Page>;
   async find(query: Query<K> = {}): Promise<Page<V | undefined>> {
     const text = await find(running.getStore(), [this.#target, ...conditions(query as Query)].join('&'));
@@ -89,6 +98,7 @@ export class Index<V, K = Term> {
 
   /** The entries of all pages. An entity whose term changes meanwhile may appear twice, or not at all. */
   findAll(query: Query<K> & { values: true }): AsyncGenerator<Found<V>>;
+  /** The entries of all pages, without the values. */
   findAll(query?: Query<K>): AsyncGenerator<Found>;
   async *findAll(query: Query<K> = {}): AsyncGenerator<Found<V | undefined>> {
     for (let page = await this.find(query); ; page = await this.find({ ...query, cursor: page.next })) {

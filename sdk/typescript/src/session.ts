@@ -1,6 +1,6 @@
 import { running } from './calls.js';
-import { FunkError } from './error.js';
-import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, type Method, type Reply, type Stored } from './protocol.js';
+import { PlatformError } from './error.js';
+import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 
 /** Far more than a transaction may have. It only keeps a runaway loop from taking all memory. */
 const MAX_BUFFERED_CHARACTERS = 16 << 20;
@@ -37,6 +37,12 @@ export class Session {
   deriveTerms: (value: Stored, previous?: Stored | null) => string[] = () => [];
   /** The kind and the key of its entity. */
   entity: { kind: string; key: string } | undefined;
+  /** Whether its work was cancelled or has failed before its response, and so may run again. */
+  isCutOff = false;
+  /** Outside a request: binds the readers of a log to the entity as this transaction has found it. */
+  cursor: string | undefined;
+  /** Outside a request: sends the last changes and commits, if the proxy lets transactions share commits. */
+  submit: SendBatch | undefined;
   #buffer: string[] = [];
   #bufferedCharacters = 0;
   /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
@@ -91,7 +97,7 @@ export class Session {
 
   checkOpen(): void {
     if (!this.#isClosed) return;
-    throw new FunkError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
+    throw new PlatformError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
   }
 
   /** A request's late write often comes from a callback, where an exception would end the process. So it is logged instead. */
@@ -114,7 +120,7 @@ export class Session {
   #push(operations: string[]): void {
     const characters = operations.reduce((sum, { length }) => sum + length, 0);
     if (this.#bufferedCharacters + characters > MAX_BUFFERED_CHARACTERS) {
-      throw new FunkError(413, 'the changes exceed what one transaction may have; commit them in parts');
+      throw new PlatformError(413, 'the changes exceed what one transaction may have; commit them in parts');
     }
     this.#bufferedCharacters += characters;
     this.#buffer.push(...operations);
@@ -152,7 +158,7 @@ export class Session {
     const cache = this.#cache;
     if (cache.value === undefined) {
       const value = await this.read('');
-      if (cache !== this.#cache) throw new FunkError(409, 'the transaction ended during a read; await reads before commit() and rollback()');
+      if (cache !== this.#cache) throw new PlatformError(409, 'the transaction ended during a read; await reads before commit() and rollback()');
       if (cache.value === undefined) cache.value = value;
     }
     return use(cache.value);
@@ -240,7 +246,7 @@ export class Session {
         // Outside the session, whose suspension must not stop them. If the commit fails, so does the next call.
         this.#call([...writes.splice(0), COMMIT]).then(() => running.run(undefined, runCallbacks, callbacks), () => {});
       }
-      const reply = await this.#call([...writes, last]);
+      const reply = await (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last]));
       if (!commitsFirst) runCallbacks(callbacks);
       return reply;
     } finally {
@@ -252,6 +258,7 @@ export class Session {
   async abort(): Promise<void> {
     const needsRollback = this.kind === 'outside' || (this.#hasSentWrites && !this.#isClosed);
     if (!this.#isClosed) this.headers = {};
+    this.isCutOff ||= !this.#isClosed && this.controller.signal.aborted;
     this.#isClosed = true;
     this.#take();
     // If this fails, so has the transaction. The handler's own error says more.
@@ -263,6 +270,7 @@ export class Session {
     if (this.isSuspended) return undefined;
     // A rollback may be in flight. If it has failed, so does the request, in the proxy.
     if (this.#isClosed) return this.#lastCall?.catch(() => {});
+    this.isCutOff ||= this.controller.signal.aborted;
     if (status < 400 && this.#responders === 0 && this.#updates.size > 0) {
       const closed = Promise.all(this.#updates).then(() => this.close(status));
       return closed.finally(() => (this.#isClosed = true));
@@ -293,7 +301,7 @@ export class Session {
       runCallbacks(this.#afterCommit.splice(0));
     } catch (error) {
       // 410: the commit has failed, or its outcome is unknown.
-      if (!(error instanceof FunkError && error.status === 410)) console.error('the callbacks of afterCommit() were not run:', error);
+      if (!(error instanceof PlatformError && error.status === 410)) console.error('the callbacks of afterCommit() were not run:', error);
     }
   }
 
@@ -309,9 +317,9 @@ export class Session {
     return this.#call([operation('POST', '/rollback')]);
   }
 
-  #call(operations: string[]): Promise<Reply> {
+  #call(operations: string[], sendLast?: SendBatch): Promise<Reply> {
     const call: Promise<Reply> = Promise.resolve(this.#lastCall).then(async () => {
-      const reply = await run(this.url, operations);
+      const reply = await run(this.url, operations, sendLast);
       // The response of an attempt that has failed meanwhile discards the wait.
       if (reply.status === 202 && !this.#isClosed) {
         this.isSuspended = true;

@@ -13,6 +13,7 @@ const MAX_LOG_CHARACTERS = 64 << 10;
 const SKIP_TIMEOUT_MS = 30_000;
 const POLL_INTERVAL_MS = 100;
 
+/** What `Cluster.start` runs. */
 export interface ClusterOptions {
   /** The program and its arguments. It must listen on `PORT`. */
   command: string[];
@@ -20,24 +21,31 @@ export interface ClusterOptions {
   flags?: string[];
   /** 1 by default. */
   nodes?: number;
+  /** The program's working directory. */
   cwd?: string | URL;
   /** Added to this process's environment. */
   env?: Record<string, string>;
 }
 
+/** The state of a cluster's nodes, and the progress of `--chaos`. */
 export interface Status {
   /** How many faults `--chaos` has caused. */
   faults: number;
   /** How many rounds `--chaos` has completed. Each kills every node. */
   rounds: number;
+  /** All nodes, whether they run or not. */
   nodes: { name: string; state: string; url: string; state_url_file?: string }[];
 }
 
+/** A local cluster of real processes, for tests. */
 export class Cluster {
+  /** A client for `url`. */
   readonly client: Client;
 
   private constructor(
+    /** The address in front of all nodes. */
     readonly url: string,
+    /** The address of the console. */
     readonly console: string,
     /** Ends the processes that `start` has started, and deletes their data. */
     readonly stop: () => Promise<void> = async () => {},
@@ -95,10 +103,12 @@ export class Cluster {
     return this.#act(node, 'restart');
   }
 
+  /** Freezes a node's program and proxy. */
   pause(node = 'all'): Promise<void> {
     return this.#act(node, 'pause');
   }
 
+  /** Lets a paused node continue. */
   resume(node = 'all'): Promise<void> {
     return this.#act(node, 'resume');
   }
@@ -145,10 +155,12 @@ export class Cluster {
     throw new FunkError(503, 'no running node owns the key; restart or resume the nodes first');
   }
 
+  /** The present state of the nodes. */
   status(): Promise<Status> {
     return new Client(this.console).get('/status');
   }
 
+  /** Calls `stop` at the end of `await using`. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
   }

@@ -2,6 +2,7 @@
 import type { Codec } from './codecs.js';
 import { FunkError } from './error.js';
 
+/** The version of a value or message, and the migration of older ones. */
 export interface Versioning<T> {
   /** 1 by default. Raise it when the meaning or the name of a field changes. */
   version?: number;

@@ -3,11 +3,12 @@ import { after, afterEach } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { Cluster } from 'funk-cluster/testing';
 
-export async function startCluster(program, flags) {
+export async function startCluster(program, flags, nodes = 1) {
   const cluster = await Cluster.start({
     command: [process.execPath, program],
     cwd: new URL('.', import.meta.url),
     flags,
+    nodes,
     env: { FUNK_SHARDS: '16' },
   });
   after(() => cluster.stop());

@@ -4,6 +4,7 @@ import { setTimeout } from 'node:timers/promises';
 import express from 'express';
 import { attach, FunkError, Kind, message, nodeHandler, structured } from 'funk-cluster';
 import { orders, processes, routes } from './orders.mjs';
+import { payers, paymentRoutes, wallets } from './payments.mjs';
 
 const [users, carts, stock, unattached] = ['user', 'cart', 'stock', 'unattached'].map((name) => new Kind(name));
 const notes = new Kind('note', { codec: structured });
@@ -43,7 +44,12 @@ async function collect(iterator, count) {
   for await (const { value } of iterator) if (found.push(value) === count) return found;
 }
 
+/** Readers of logs that a test advances one entry at a time, by their keys. */
+const readers = {};
+const outcome = (promise) => promise.catch((error) => [error.constructor.name, error.status]);
+
 const actions = {
+  keepLast: (entity, count) => entity.log('events').keepLast(count),
   get: (entity) => entity.get(),
   set: (entity, value) => entity.set(value),
   delete: (entity) => entity.delete(),
@@ -64,11 +70,12 @@ const actions = {
   },
   async wait(entity, options) {
     if (options.isLocked) await entity.get();
-    return entity.log('events').wait(options);
+    const waiting = entity.log('events').wait({ ...options, onGap: options.skipsGaps && (() => events.push(`${entity.key} has a gap`)) });
+    return options.isLocked ? waiting : outcome(waiting);
   },
 };
 
-const app = express().use(routes, express.json({ strict: false }));
+const app = express().use(paymentRoutes, routes, express.json({ strict: false }));
 // Timers, messages and jobs must pass none of this.
 app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
@@ -78,13 +85,33 @@ app.post('/account/:key/untyped/:action', nodeHandler(run));
 app.post('/cart/:key/as-user/:action', users.nodeHandler('key', run));
 app.post('/cart/:key/other/:other/:action', carts.nodeHandler('other', run));
 app.post('/cart/:key/misspelt/:action', carts.nodeHandler('id', run));
-app.post('/unrouted/:key/:action', carts.nodeHandler('key', run));
+app.post('/unrouted/:key/:action', carts.nodeHandler((request) => request.params.key, run));
 
 const keyless = {
   events: () => events,
   add: ({ key, idempotencyKey }) => stock.call(key, Add(1), { idempotencyKey }),
   trace: (traceparent) => stock.call('traced', Trace(), { traceparent }),
   tail: ({ key, count }) => collect(carts.tail(key, 'events'), count),
+  openReader: ({ key, skipsGaps }) => void (readers[key] = carts.tail(key, 'events', { onGap: skipsGaps && (() => events.push(`${key} has a gap`)) })),
+  async authoriseReader(key) {
+    readers[key] = await carts.transaction(key, async (cart) => {
+      await cart.update((owner = 'ann') => owner);
+      return cart.log('events').tail();
+    });
+  },
+  advance: (key) => outcome(readers[key].next().then(({ value }) => value.value)),
+  /** One is too large to commit, and one has an old epoch. */
+  async count({ key, pipelined }) {
+    const announced = [];
+    const increment = (_, number) =>
+      carts.transaction(key, async (cart) => {
+        const count = await cart.update((count = 0) => count + 1);
+        if (number === 2) record(cart, 'x'.repeat(600_000));
+        cart.afterCommit(() => announced.push(count));
+        return count;
+      }, { pipelined, epoch: number === 5 ? '0' : undefined }).catch(({ status }) => status);
+    return [await Promise.all(Array.from({ length: 8 }, increment)), announced];
+  },
   terminate: () => process.kill(process.pid, 'SIGTERM'),
   nested: (key) => carts.transaction(key, async (outer) => [await carts.transaction(key, (inner) => inner.update(() => 1)), await outer.get()]),
   ignored: (key) => void carts.transaction(key, (cart) => cart.set(1), { epoch: '0' }),
@@ -104,4 +131,4 @@ app.use((error, request, response, next) => (response.headersSent ? next(error) 
 
 // Stands for a graceful shutdown, but lets the tests continue.
 process.once('SIGTERM', () => events.push('terminated'));
-attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts, orders, processes]);
+attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts, orders, processes, payers, wallets]);

@@ -4,6 +4,7 @@ import { spawnSync } from 'node:child_process';
 import { test } from 'node:test';
 import { startCluster, until } from './cluster.mjs';
 import { testOrders } from './orders.checks.mjs';
+import { testPayments } from './payments.checks.mjs';
 
 const routes = ['user', 'cart', 'stock', 'note', 'account', 'unattached', 'order', 'process'].flatMap((kind) => ['--route', `/${kind}/{key} kind=${kind}`]);
 const cluster = await startCluster('kinds.mjs', routes);
@@ -146,4 +147,51 @@ test('a program waits for a log to grow', async () => {
   assert.deepEqual([value, (await post('/cart/room/wait', { after: id }))[0].value, await tail], ['a', 'b', ['a', 'b']]);
 });
 
+async function recreate(key) {
+  await post(`/cart/${key}/delete`);
+  await post(`/cart/${key}/record`, 'of the next owner');
+}
+
+test('tail and wait end with their entity', async () => {
+  await post('/cart/private/record', 'a');
+  const [{ id }] = await post('/cart/private/wait', {});
+  await post('/keyless/openReader', { key: 'private' });
+  assert.equal(await post('/keyless/advance', 'private'), 'a');
+  await recreate('private');
+  assert.deepEqual(await post('/keyless/advance', 'private'), ['LogEnded', 410]);
+  assert.deepEqual(await post('/cart/private/wait', { after: id }), ['LogEnded', 410]);
+});
+
+test('the tail of a transaction reads only the entity that it has seen or created', async () => {
+  await post('/cart/replaced/set', 'ann');
+  for (const key of ['replaced', 'created', 'brief']) await post('/keyless/authoriseReader', key);
+  await post('/cart/created/record', 'a');
+  assert.equal(await post('/keyless/advance', 'created'), 'a');
+  for (const key of ['replaced', 'brief']) {
+    await recreate(key);
+    assert.deepEqual(await post('/keyless/advance', key), ['LogEnded', 410], key);
+  }
+});
+
+test('tail and wait report a gap', async () => {
+  for (const [key, skipsGaps] of [['strict'], ['lenient', true]]) {
+    await post(`/cart/${key}/record`, 'a');
+    const [{ id }] = await post(`/cart/${key}/wait`, {});
+    await post('/keyless/openReader', { key, skipsGaps });
+    await post('/keyless/advance', key);
+    for (const entry of 'bc') await post(`/cart/${key}/record`, entry);
+    await post(`/cart/${key}/keepLast`, 1);
+    const waited = await post(`/cart/${key}/wait`, { after: id, skipsGaps });
+    for (const found of [await post('/keyless/advance', key), waited[0].value ?? waited]) assert.deepEqual(found, skipsGaps ? 'c' : ['LogTrimmed', 410]);
+  }
+  assert.equal((await post('/keyless/events')).filter((event) => event === 'lenient has a gap').length, 2);
+});
+
+test('queued transactions fail one by one, and run their callbacks in order', async () => {
+  for (const pipelined of [false, true]) {
+    assert.deepEqual(await post('/keyless/count', { key: `queued-${pipelined}`, pipelined }), [[1, 2, 413, 3, 4, 412, 5, 6], [1, 2, 3, 4, 5, 6]]);
+  }
+});
+
+testPayments(cluster);
 testOrders(cluster);

@@ -1,0 +1,88 @@
+// Waits for the entries of a log, on any node. A cursor from the proxy binds the reader to one entity.
+import { retry } from './calls.js';
+import { json, type Codec } from './codecs.js';
+import type { Entry } from './collections.js';
+import { PlatformError } from './error.js';
+import { address, bodyOf, checkName, query, request, type Body } from './protocol.js';
+import type { Session } from './session.js';
+
+/** The entity of a log was deleted or has expired, or that cannot be ruled out. Authorise the reader again. The status is 410. */
+export class LogEnded extends PlatformError {
+  constructor() {
+    super(410, 'the entity of this log has ended; authorise the reader again');
+  }
+}
+
+/** Entries of a log were deleted before they were read. The status is 410. */
+export class LogTrimmed extends PlatformError {
+  constructor() {
+    super(410, 'the log was trimmed past this position; read it anew, or pass onGap');
+  }
+}
+
+/** Where the reading of a log begins, and when it stops. */
+export interface TailOptions {
+  /** The id of the last entry that the caller has. Without it, the log is read from its start. */
+  after?: string | undefined;
+  /** Stops the reading. */
+  signal?: AbortSignal;
+  /** Called if entries were deleted before they were read; the oldest entry follows. Without it, `LogTrimmed` is thrown. */
+  onGap?: (() => unknown) | undefined;
+}
+
+/** The options of one wait for entries. */
+export interface WaitOptions extends TailOptions {
+  /** In seconds: 20 by default, and at most 60. */
+  timeout?: number;
+}
+
+export interface Source<T> {
+  /** The handler or transaction that reads, if any. */
+  session: Session | undefined;
+  kind: string;
+  key: string;
+  log: string;
+  codec: Codec<T>;
+}
+
+/** A proxy before 0.1.3 sends only the entries. */
+type Page = { entries: (Body & { index: number; id: string })[]; cursor?: string; gap?: boolean; ended?: boolean };
+
+async function readPage<T>({ session, kind, key, log, codec }: Source<T>, cursor: string, { after, timeout, signal, onGap }: WaitOptions) {
+  const target = `/wait?${address(kind, key)}&${query({ log: checkName(log), after, timeout })}`;
+  const get = (url: string) => request('GET', url + target, { signal, headers: { 'funk-cursor': cursor } });
+  // The URL of a stream outlasts its session, and knows which entity the handler has seen.
+  const early = cursor === 'new' && session?.kind === 'request' && session.isClosed ? await get(session.url).catch(() => {}) : undefined;
+  const page = json.decode<Page>((early ?? (await retry(session, get, signal))).text);
+  if (page.ended) throw new LogEnded();
+  if (page.gap && !onGap) throw new LogTrimmed();
+  if (page.gap) await onGap?.();
+  return { ...page, entries: page.entries.map((entry) => ({ index: entry.index, id: entry.id, value: codec.decode(bodyOf(entry)) })) };
+}
+
+function firstCursor({ session, kind, key }: Source<unknown>): string {
+  return (session?.entity?.kind === kind && session.entity.key === key && session.cursor) || 'new';
+}
+
+export async function wait<T>(source: Source<T>, options: WaitOptions): Promise<Entry<T>[]> {
+  const { entries, cursor, gap } = await readPage(source, options.after === undefined ? firstCursor(source) : 'after', options);
+  // Without an entry the caller has no id beyond the gap, and would ask again at once.
+  return gap && cursor && entries.length === 0 ? (await readPage(source, cursor, options)).entries : entries;
+}
+
+/** Ends without an error when the signal aborts. `beforeWait` throws if the log cannot grow. A reader without it does not depend on its session. */
+export async function* tail<T>(source: Source<T>, { after, signal, onGap }: TailOptions, beforeWait?: () => void): AsyncGenerator<Entry<T>> {
+  let cursor = firstCursor(source);
+  for (let isFirst = true; !signal?.aborted; isFirst = false) {
+    beforeWait?.();
+    // The first request does not wait, because its retry could bind the reader to a later entity.
+    const page = await readPage(source, cursor, { after, signal, onGap, timeout: isFirst ? 0 : undefined }).catch((error: unknown) => {
+      if (!signal?.aborted) throw error;
+    });
+    if (!page) return;
+    yield* page.entries;
+    after = page.entries.at(-1)?.id ?? after;
+    cursor = page.cursor ?? cursor;
+    if (!beforeWait) source = { ...source, session: undefined };
+  }
+}

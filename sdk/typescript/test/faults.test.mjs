@@ -1,0 +1,37 @@
+// Calls through a crash, and saves through a graceful restart, on three nodes.
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { mkdtemp, readFile, rm } from 'node:fs/promises';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { after, test } from 'node:test';
+import WebSocket from 'ws';
+import { startCluster, until } from './cluster.mjs';
+
+const SOCKETS = 3000;
+
+const marks = (process.env.MARKS = await mkdtemp(join(tmpdir(), 'funk-marks-')));
+after(() => rm(marks, { recursive: true }));
+const cluster = await startCluster('faults.mjs', [], 3);
+const { client } = cluster;
+
+test('a graceful restart stores the save of each socket', async (t) => {
+  const owner = (await client.fetch('/room/full')).headers.get('funk-owner');
+  for (let user = 0; user < SOCKETS; user++) await once(new WebSocket(`${cluster.url.replace('http', 'ws')}/room/full/${user}`).on('error', () => {}), 'open');
+  const began = performance.now();
+  await cluster.restart(owner);
+  t.diagnostic(`the restart took ${Math.round(performance.now() - began)} ms`);
+  assert.equal(await client.get('/room/full'), SOCKETS);
+});
+
+for (const cause of ['request', 'message', 'timer', 'step']) {
+  test(`the call of a ${cause} takes effect once although its node dies`, async () => {
+    const posted = client.post(`/order/${cause}`);
+    const node = await until(() => readFile(join(marks, cause), 'utf8').catch(() => {}));
+    await cluster.kill(node);
+    await posted;
+    await until(() => client.get(`/order/${cause}`));
+    await cluster.restart(node);
+    assert.equal(await client.get(`/wallet/${cause}`), 10);
+  });
+}
