@@ -1,6 +1,6 @@
 """An agent whose streamed answer continues after its node is killed. In this folder:
 
-    funk dev --config funk.toml -- uvicorn agent:app --port {port}
+    funk dev -- uvicorn agent:app --port {port}
     curl --json '{"text": "why is the sky blue"}' 127.0.0.1:8080/chats/ann
     curl -N 127.0.0.1:8080/chats/ann/events
 """
@@ -27,7 +27,7 @@ class Turn:
 
 
 chats = Kind("chat", Turn)
-Chat = Annotated[AsyncEntity, chats.keyed_by("name")]
+Chat = Annotated[AsyncEntity[Turn], chats.keyed_by("name")]
 app = FastAPI()
 install(app, [chats])
 
@@ -48,11 +48,11 @@ async def ask(chat: Chat, question: Question) -> None:
 
 
 @chats.job("answer")
-async def answer(chat: AsyncEntity) -> None:
+async def answer(chat: AsyncEntity[Turn]) -> None:
     """After a crash this runs again on the next owner, and finds the words that were committed."""
     events = chat.log("events", dict)
-    async for word in fake_model(await chat.snapshot.get(Turn)):
-        (await chat.get(Turn)).answer.append(word)
+    async for word in fake_model(await chat.snapshot.get()):
+        (await chat.get()).answer.append(word)
         events.append({"word": word})
         await chat.commit()  # Progress and event together. The key is unlocked while the model works.
     events.append({"done": True})  # Committed with the end of the job.

@@ -1,4 +1,4 @@
-"""Run `pytest`, or `funk dev --config funk.toml --chaos --test pytest -- uvicorn agent:app --port {port}`."""
+"""Run `pytest`, or `funk dev --chaos --test pytest -- uvicorn agent:app --port {port}`."""
 
 from pathlib import Path
 from uuid import uuid4
@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from funk_cluster.testing import Cluster
 
-pytestmark = pytest.mark.funk("--config funk.toml -- uvicorn agent:app --port {port}", nodes=3, cwd=Path(__file__).parent)
+pytestmark = pytest.mark.funk("-- uvicorn agent:app --port {port}", nodes=3, cwd=Path(__file__).parent)
 
 
 def test_an_answer_continues_after_its_node_is_killed(funk: Cluster) -> None:

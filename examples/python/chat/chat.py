@@ -1,6 +1,6 @@
 """Chat rooms with history. In this folder, run this and open http://127.0.0.1:8080:
 
-    funk dev --config funk.toml -- uvicorn chat:app --port {port}
+    funk dev -- uvicorn chat:app --port {port}
 """
 
 from pathlib import Path

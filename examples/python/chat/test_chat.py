@@ -1,4 +1,4 @@
-"""Run `pytest`, or `funk dev --config funk.toml --chaos --test pytest -- uvicorn chat:app --port {port}`."""
+"""Run `pytest`, or `funk dev --chaos --test pytest -- uvicorn chat:app --port {port}`."""
 
 from pathlib import Path
 from uuid import uuid4
@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from funk_cluster.testing import Cluster
 
-pytestmark = pytest.mark.funk("--config funk.toml -- uvicorn chat:app --port {port}", cwd=Path(__file__).parent)
+pytestmark = pytest.mark.funk("-- uvicorn chat:app --port {port}", cwd=Path(__file__).parent)
 
 
 def test_every_post_arrives_once_and_in_order(funk: Cluster) -> None:

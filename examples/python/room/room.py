@@ -1,6 +1,6 @@
 """Rooms with WebSockets and presence. In this folder:
 
-    funk dev --config funk.toml -- uvicorn room:app --port {port}
+    funk dev -- uvicorn room:app --port {port}
     python -m websockets 'ws://127.0.0.1:8080/rooms/lobby/socket?user=ann'      # then type {"number": 1, "text": "hello"}
 
 A client numbers its posts. After a disconnect it reconnects with `after`, the last `id` that it got, and repeats its unseen posts.
@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from uuid import uuid4
 
 from fastapi import FastAPI, WebSocket
-from funk_cluster import Kind
+from funk_cluster import Kind, LogEnded
 from funk_cluster.fastapi import AsyncEntity, install
 from pydantic import BaseModel, Field
 
@@ -60,8 +60,11 @@ async def leave(room: AsyncEntity, connection: str) -> None:
 
 async def forward(socket: WebSocket, room: AsyncEntity, after: str | None) -> None:
     """Every client gets the same durable events in the same order, whichever process has appended them."""
-    async for entry in room.log("events", Event).tail(after):
-        await socket.send_json({"id": entry.id, **asdict(entry.value)})
+    try:
+        async for entry in room.log("events", Event).tail(after, on_gap=lambda: socket.send_json({"type": "gap"})):
+            await socket.send_json({"id": entry.id, **asdict(entry.value)})
+    except LogEnded:
+        await socket.close(reason="the room was deleted")
 
 
 @app.websocket("/rooms/{name}/socket")

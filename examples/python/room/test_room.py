@@ -1,4 +1,4 @@
-"""Run `pytest`, or `funk dev --config funk.toml --chaos --test pytest -- uvicorn room:app --port {port}`."""
+"""Run `pytest`, or `funk dev --chaos --test pytest -- uvicorn room:app --port {port}`."""
 
 import json
 import time
@@ -13,7 +13,7 @@ from funk_cluster.testing import Cluster
 from websockets import WebSocketException
 from websockets.sync.client import connect
 
-pytestmark = pytest.mark.funk("--config funk.toml -- uvicorn room:app --port {port} --no-access-log", cwd=Path(__file__).parent)
+pytestmark = pytest.mark.funk("-- uvicorn room:app --port {port} --no-access-log", cwd=Path(__file__).parent)
 USERS, POSTS = ["ann", "bob", "cid"], 20
 
 
@@ -48,7 +48,7 @@ def meet(funk: Cluster) -> str:
 
 def test_everybody_sees_each_post_once_and_in_order_and_leaves(funk: Cluster) -> None:
     rooms = [meet(funk)]
-    while funk.is_chaos_pending():
+    while funk.is_chaos_pending(rounds=2):
         rooms.append(meet(funk))
     for room in rooms:
         while funk.get(f"{room}/present").json() != []:

@@ -1,6 +1,6 @@
 """A shop that never sells more than it has. Users, carts, stock and orders are entities that call and message each other. In this folder:
 
-    funk dev --config funk.toml -- uvicorn shop:app --port {port}
+    funk dev -- uvicorn shop:app --port {port}
 
 Then open http://127.0.0.1:8080/docs. A real shop would also check who is calling.
 """
@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from uuid import uuid4
 
 from fastapi import FastAPI, HTTPException, Query
-from funk_cluster import AsyncJob, FunkError, Kind
+from funk_cluster import AsyncJob, Call, FunkError, Kind
 from funk_cluster.fastapi import AsyncEntity, install
 
 PAYMENT_SECONDS = 900
@@ -46,12 +46,12 @@ class Orders:
 
 
 @dataclass
-class AskAddress:
+class AskAddress(Call[str]):
     pass
 
 
 @dataclass
-class Reserve:
+class Reserve(Call[bool]):
     id: str
     count: int
 
@@ -83,15 +83,15 @@ async def show_user(user: Annotated[User, users.value("id")]) -> User:
 
 
 @users.on(AskAddress)
-async def tell_address(user: AsyncEntity, _: AskAddress) -> str:
-    if not (address := (await user.get(User)).address):
+async def tell_address(user: AsyncEntity[User], _: AskAddress) -> str:
+    if not (address := (await user.get()).address):
         raise FunkError(409, "sign up first")
     return address
 
 
 @users.on(Shipped)
-async def record_shipment(user: AsyncEntity, message: Shipped) -> None:
-    (await user.get(User)).shipped.append(message.order)
+async def record_shipment(user: AsyncEntity[User], message: Shipped) -> None:
+    (await user.get()).shipped.append(message.order)
 
 
 @app.post("/carts/{user}/items")
@@ -100,19 +100,19 @@ async def add_item(cart: Annotated[Cart, carts.value("user")], sku: str, count: 
 
 
 @app.post("/carts/{user}/checkout", status_code=202)
-async def check_out(cart: Annotated[AsyncEntity, carts.keyed_by("user")], pay_within: Seconds = PAYMENT_SECONDS) -> str:
+async def check_out(cart: Annotated[AsyncEntity[Cart], carts.keyed_by("user")], pay_within: Seconds = PAYMENT_SECONDS) -> str:
     """Emptying the cart and placing the order are one commit."""
-    if not (items := (await cart.get(Cart)).items):
+    if not (items := (await cart.get()).items):
         raise HTTPException(409, "the cart is empty")
-    id, address = uuid4().hex, await cart.call(users, cart.key, AskAddress(), str)
+    id, address = uuid4().hex, await cart.call(users, cart.key, AskAddress())
     cart.delete()
     cart.send(orders, id, Order(cart.key, address, items, pay_within))
     return id
 
 
 @app.post("/stock/{sku}")
-async def deliver(item: Annotated[AsyncEntity, stock.keyed_by("sku")], count: Count) -> None:
-    item.set(await item.get(int) + count)
+async def deliver(item: Annotated[AsyncEntity[int], stock.keyed_by("sku")], count: Count) -> None:
+    item.set(await item.get() + count)
 
 
 @app.get("/stock/{sku}")
@@ -121,35 +121,35 @@ async def show_stock(left: Annotated[int, stock.value("sku")]) -> int:
 
 
 @stock.on(Reserve)
-async def reserve(item: AsyncEntity, message: Reserve) -> bool:
-    """A step that is cut off asks again, with the same id."""
+async def reserve(item: AsyncEntity[int], message: Reserve) -> bool:
+    """A repeated call takes effect once for 10 minutes. The id of its step also covers a longer outage."""
     holds = item.map("holds", int)
     if await holds.get(message.id):
         return True
-    if (left := await item.get(int) - message.count) >= 0:
+    if (left := await item.get() - message.count) >= 0:
         item.set(left)
         holds.put(message.id, message.count)
     return left >= 0
 
 
 @stock.on(Release)
-async def release(item: AsyncEntity, message: Release) -> None:
-    item.set(await item.get(int) + message.count)
+async def release(item: AsyncEntity[int], message: Release) -> None:
+    item.set(await item.get() + message.count)
 
 
 @orders.on(Order)
-async def place(entity: AsyncEntity, order: Order) -> None:
+async def place(entity: AsyncEntity[Order], order: Order) -> None:
     entity.set(order)
     entity.start_job("fulfil")
 
 
 @orders.job("fulfil")
-async def fulfil(job: AsyncJob) -> None:
+async def fulfil(job: AsyncJob[Order]) -> None:
     """Reserves, waits for the payment or a timeout, and ships or releases. After a crash or a wait, it skips the steps that it has done."""
-    placed, held = await job.get(Order), dict[str, int]()
+    placed, held = await job.get(), dict[str, int]()
 
     async def hold(sku: str, id: str) -> bool:
-        return await job.call(stock, sku, Reserve(id, placed.items[sku]), bool)
+        return await job.call(stock, sku, Reserve(id, placed.items[sku]))
 
     def bill(order: Order) -> None:
         order.status = "unpaid"
@@ -180,14 +180,14 @@ async def list_unpaid(cursor: str | None = None, limit: Annotated[int, Query(gt=
 
 
 @app.get("/orders/{id}")
-async def show_order(entity: Annotated[AsyncEntity, orders.keyed_by("id")]) -> Order:
-    if not (order := await entity.get(Order, None)):
+async def show_order(entity: Annotated[AsyncEntity[Order], orders.keyed_by("id")]) -> Order:
+    if not (order := await entity.get(default=None)):
         raise HTTPException(404)
     return order
 
 
 @app.post("/orders/{id}/payment")
-async def pay(entity: Annotated[AsyncEntity, orders.keyed_by("id")]) -> None:
+async def pay(entity: Annotated[AsyncEntity[Order], orders.keyed_by("id")]) -> None:
     if (order := await show_order(entity)).status != "unpaid":
         raise HTTPException(409, f"the order is {order.status}")
     if not await entity.signal_job("fulfil", "payment", True):

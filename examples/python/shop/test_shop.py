@@ -1,4 +1,4 @@
-"""Run `pytest`, or `funk dev --config funk.toml --chaos --test pytest -- uvicorn shop:app --port {port}`."""
+"""Run `pytest`, or `funk dev --chaos --test pytest -- uvicorn shop:app --port {port}`."""
 
 import time
 from collections import Counter
@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from funk_cluster.testing import Cluster
 
-pytestmark = pytest.mark.funk("--config funk.toml -- uvicorn shop:app --port {port} --no-access-log", cwd=Path(__file__).parent)
+pytestmark = pytest.mark.funk("-- uvicorn shop:app --port {port} --no-access-log", cwd=Path(__file__).parent)
 
 
 def until(funk: Cluster, path: str, is_settled: Callable[[Any], bool]) -> Any:
@@ -77,5 +77,5 @@ def sell(funk: Cluster) -> None:
 
 def test_the_shop_sells_exactly_what_it_has(funk: Cluster) -> None:
     sell(funk)
-    while funk.is_chaos_pending():
+    while funk.is_chaos_pending(rounds=2):
         sell(funk)

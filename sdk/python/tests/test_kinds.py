@@ -127,7 +127,7 @@ def test_what_could_never_happen_fails_the_request(server: Cluster, key: str, ac
 
 
 def test_a_handler_with_the_wrong_parameters_is_rejected() -> None:
-    kind = Kind("kind")
+    kind: Any = Kind("kind")
     with pytest.raises(TypeError, match=r"\(entity, message\)"):
         kind.on(Ping)(lambda message: None)
     with pytest.raises(TypeError, match=r"\(entity\)"):
@@ -236,10 +236,10 @@ def test_work_without_a_handler_is_rejected_at_once(key: str) -> None:
             with pytest.raises(FunkError, match="has no handler"):
                 mistake()
         with pytest.raises(TypeError, match="not a <class 'int'>"):
-            cart.get(int)
+            cart.get(int)  # type: ignore[call-overload]
         assert cart.get() == cart.snapshot.get() == Cart()
         with pytest.raises(TypeError, match="is an instance of a class that it handles: Reserve"):
-            cart.send(stock, key, Reserve)
+            cart.send(stock, key, Reserve)  # type: ignore[call-overload]
         with pytest.raises(TypeError, match="must be a str"):
             cart.send(stock, 42, Reserve(key))  # type: ignore[call-overload]
 

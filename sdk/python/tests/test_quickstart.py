@@ -16,7 +16,7 @@ from funk_cluster.testing import program
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/learning/python.md").read_text().partition("## Getting the entity")[0]
 BUILD, INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
-FILES = dict(re.findall(r"```(?:python|toml)\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
+FILES = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 ACTIVATE = ". .venv/bin/activate\n"
 
 pytestmark = pytest.mark.timeout(900)
@@ -104,7 +104,7 @@ def test_the_counter_passes_its_test_under_chaos(project: Path) -> None:
 
 @pytest.mark.long
 def test_only_chaos_catches_a_counter_in_memory(project: Path) -> None:
-    source = FILES["counter.py"].replace("await counter.get(int)", "counts.get(counter.key, 0)")
+    source = FILES["counter.py"].replace("await counter.get()", "counts.get(counter.key, 0)")
     (project / "counter.py").write_text(source.replace("counter.set(count)", "counts[counter.key] = count") + "counts = {}\n")
     assert "1 passed" in run(ACTIVATE + TEST, project)
     assert re.search(r"assert \d+ == \d+", run(ACTIVATE + CHAOS, project, status=1))

@@ -118,7 +118,7 @@ def test_a_job_on_a_route_cannot_fail_for_good(key: str) -> None:
     with transaction(key) as entity, pytest.raises(TypeError, match="needs a Kind"):
         entity.start_job("1", attempts=1)
     with pytest.raises(TypeError, match=r"\(job, reason\)"):
-        Kind("kind").on_job_failed(lambda job: None)
+        Kind("kind").on_job_failed(lambda job: None)  # type: ignore[type-var, misc, arg-type]
 
 
 def test_threads_run_in_parallel_and_a_test_skips_their_waits(beside: Cluster, key: str) -> None:

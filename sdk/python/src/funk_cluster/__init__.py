@@ -1,13 +1,15 @@
 """Durable state for programs behind `funk proxy --state`. The modules `fastapi`, `asgi` and `wsgi` give a request its entity."""
 
+from ._calls import CallError
 from ._client import AsyncClient, Client
-from ._collections import AsyncLog, AsyncMap, Entry, Log, Map
+from ._collections import AsyncLog, AsyncMap, Entry, Log, LogEnded, LogTrimmed, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
 from ._errors import GiveUp, JobFailed
 from ._job import AsyncJob, Job, Winner
 from ._kind import Kind
-from ._messages import CallError, message
+from ._messages import Call, message
 from ._query import Found, Index, Page, QueryError
+from ._rejections import Rejection
 from ._terms import Term
 from ._times import check_cron, check_cron_sync
 from ._wire import FunkError
@@ -19,6 +21,7 @@ __all__ = [
     "AsyncLog",
     "AsyncMap",
     "AsyncSnapshot",
+    "Call",
     "CallError",
     "Client",
     "Entity",
@@ -31,9 +34,12 @@ __all__ = [
     "JobFailed",
     "Kind",
     "Log",
+    "LogEnded",
+    "LogTrimmed",
     "Map",
     "Page",
     "QueryError",
+    "Rejection",
     "Snapshot",
     "Term",
     "Winner",

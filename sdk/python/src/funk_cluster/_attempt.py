@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext, suppres
 from contextvars import ContextVar
 from typing import Any, NoReturn
 
-from . import _wire
+from . import _running, _wire
 from ._codec import Codec, load
 from ._errors import CutOff, GiveUp, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._session import Session, Suspended
@@ -277,8 +277,9 @@ class Attempt:
                 raise Suspended
             self._running.add(name)
             token = _nested.set([])
+            step_token = _running.step_id.set(step_id := body_of(reply).decode())
             try:
-                result = action(body_of(reply).decode())
+                result = action(step_id)
                 result = await result if _wire.is_in_event_loop() and inspect.isawaitable(result) else result
                 if name in self._lost:
                     raise Suspended
@@ -292,6 +293,7 @@ class Attempt:
                 return data
             finally:
                 _nested.reset(token)
+                _running.step_id.reset(step_token)
                 self._running.discard(name)
         if reply["status"] == FAILED:
             self._recorded.add(name)

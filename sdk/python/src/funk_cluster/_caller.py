@@ -8,8 +8,8 @@ from ._wire import FunkError
 Posted = Literal["timer", "message", "job"]
 
 
-class WrongCaller(FunkError):
-    """The middleware turns this into a response with its status."""
+class Refused(FunkError):
+    """The request may not use its entity. The middleware turns this into a response with its status."""
 
 
 def caller_of(header: Callable[[str], str]) -> str:
@@ -22,4 +22,4 @@ def caller_of(header: Callable[[str], str]) -> str:
 
 def check_caller(caller: str, expected: Posted) -> None:
     if caller != expected:
-        raise WrongCaller(403, f"this handler accepts only a {expected} that the proxy posts")
+        raise Refused(403, f"this handler accepts only a {expected} that the proxy posts")

@@ -93,6 +93,7 @@ class Client(httpx2.Client):
         self.retry_for = retry_for
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        """Sends a request, and retries it with one `Idempotency-Key`."""
         request.read()
         retries = Retries(request, self.retry_for)
         while True:
@@ -125,6 +126,7 @@ class AsyncClient(httpx2.AsyncClient):
         self.retry_for = retry_for
 
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        """Sends a request, and retries it with one `Idempotency-Key`."""
         await request.aread()
         retries = Retries(request, self.retry_for)
         while True:
@@ -139,6 +141,7 @@ class AsyncClient(httpx2.AsyncClient):
             await asyncio.sleep(retries.delay)
 
     async def follow(self, url: str, *, after: str | None = None) -> AsyncGenerator[httpx2.ServerSentEvent, None]:
+        """Yields the events of a log without end, as `Client.follow` does."""
         cursor = Cursor(after)
         while True:
             async with self.stream("GET", url, headers=cursor.headers) as response:

@@ -61,6 +61,18 @@ def _objects(value: Any, data: Any, path: Path) -> Iterator[tuple[Any, dict[str,
             yield from _objects(member, data.get(name), path and (*path, name))
 
 
+def sort_sets(value: Any, data: Any) -> Any:
+    """Sorts the elements of sets in the JSON of a value. Their order differs between processes."""
+    if isinstance(value, RootModel):
+        value = value.root
+    if isinstance(data, list) and isinstance(value, list | tuple | deque | set | frozenset) and len(data) == len(value):
+        elements = [*map(sort_sets, value, data)]
+        return sorted(elements, key=to_json) if isinstance(value, set | frozenset) else elements
+    if isinstance(data, dict) and (fields := _fields(value, data)) is not None:
+        return {name: sort_sets(fields.get(name), member) for name, member in data.items()}
+    return data
+
+
 def _is_masked(value: Any) -> bool:
     """Whether a value that was read back has the mask in place of a secret."""
     if isinstance(value, Secret | SecretStr | SecretBytes):

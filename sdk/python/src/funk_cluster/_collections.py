@@ -1,7 +1,8 @@
 """Maps and logs. Writes are buffered, so only reads have a synchronous and an asynchronous form."""
 
+import inspect
 import json
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic
 
@@ -16,6 +17,8 @@ from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query,
 # In seconds.
 WAIT_TIMEOUT = 20
 
+OnGap = Callable[[], object]
+
 
 @dataclass(frozen=True)
 class Entry(Generic[T]):
@@ -24,6 +27,23 @@ class Entry(Generic[T]):
     index: int
     id: str
     value: T
+
+
+class LogEnded(FunkError):
+    """The entity of a log was deleted or has expired, or the proxy cannot rule that out. Authorise the reader again before it continues."""
+
+
+class LogTrimmed(FunkError):
+    """A reader has missed entries, because the log was trimmed, cleared or restored. Pass `on_gap` to continue with the oldest entry."""
+
+
+@dataclass
+class Reader:
+    """A position in a log. A proxy before 0.1.3 ignores the cursor, and reports neither a gap nor an end."""
+
+    after: str | None
+    cursor: str
+    on_gap: OnGap | None
 
 
 class Collection(Generic[T]):
@@ -59,6 +79,7 @@ class BaseMap(Collection[T]):
         self._write("PUT", f"/{escape(item)}", self._schema.write(self._model, data))
 
     def delete(self, item: str) -> None:
+        """Deletes a row, if it exists."""
         self._write("DELETE", f"/{escape(item)}")
         self._session.codec.forget(self._row(item))
 
@@ -94,9 +115,11 @@ class Map(BaseMap[T]):
     """Rows of an entity, ordered by the UTF-8 of their items."""
 
     def get(self, item: str) -> T | None:
+        """The value of a row, or None."""
         return self._session.run(self._get(item))[0]
 
     def length(self) -> int:
+        """The number of rows."""
         return self._session.run(self._length())
 
     def range(
@@ -110,14 +133,17 @@ class AsyncMap(BaseMap[T]):
     """A `Map` whose reads are awaited."""
 
     async def get(self, item: str) -> T | None:
+        """The value of a row, or None."""
         return (await self._session.arun(self._get(item)))[0]
 
     async def length(self) -> int:
+        """The number of rows."""
         return await self._session.arun(self._length())
 
     async def range(
         self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int = 100
     ) -> dict[str, T]:
+        """Rows in order, between exclusive bounds. Fewer than `limit` means that there are no more."""
         return await self._session.arun(self._range(prefix, after, before, reverse, limit))
 
 
@@ -133,6 +159,7 @@ class BaseLog(Collection[T]):
         self._write("DELETE", f"?before={before:d}")
 
     def keep_last(self, count: int) -> None:
+        """Deletes all but the newest `count` entries."""
         self._write("DELETE", f"?keep={count:d}")
 
     def _indexes(self) -> Steps[range]:
@@ -143,12 +170,23 @@ class BaseLog(Collection[T]):
         with self._session.reading():
             return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
 
-    def _wait(self, after: str | None, timeout: float) -> Steps[list[Entry[T]]]:
+    def _wait(self, reader: Reader, timeout: float) -> Steps[tuple[list[Entry[T]], object]]:
+        """Returns the next entries, and the result of `on_gap` if a gap precedes them."""
         session = self._session
         session.check_may_wait()
-        wanted = query({"key": session.key, "kind": session.kind_name, "log": self._name, "after": after, "timeout": timeout})
-        response = yield from exchange(httpx2.Request("GET", f"{session.url_for_others()}/wait{wanted}"))
-        return self._entries(response.json())
+        wanted = query({"key": session.key, "kind": session.kind_name, "log": self._name, "after": reader.after, "timeout": timeout})
+        request = httpx2.Request("GET", f"{session.url_for_others()}/wait{wanted}", headers={"funk-cursor": reader.cursor})
+        page = (yield from exchange(request)).json()
+        if page.get("ended"):
+            raise LogEnded(410, f"the log {self._name} has ended with its entity")
+        entries = self._entries(page)
+        reader.cursor = page.get("cursor", reader.cursor)
+        reader.after = entries[-1].id if entries else reader.after
+        if not page.get("gap"):
+            return entries, None
+        if not reader.on_gap:
+            raise LogTrimmed(410, f"entries of the log {self._name} were deleted before they were read; pass `on_gap` to continue")
+        return entries, reader.on_gap()
 
     def _read(self, start: int, limit: int) -> Steps[list[Entry[T]]]:
         entries: list[Entry[T]] = []
@@ -171,48 +209,68 @@ class Log(BaseLog[T]):
     """An append-only list of an entity. Reads return the oldest entry first."""
 
     def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
+        """At most `limit` entries, from the index `start`."""
         return self._session.run(self._read(start, limit))
 
     def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
+        """The newest `count` entries, optionally of those below the index `before`."""
         return self._session.run(self._last(count, before))
 
     def indexes(self) -> range:
         """The indexes that have not been trimmed. The next entry gets `stop`."""
         return self._session.run(self._indexes())
 
-    def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT) -> list[Entry[T]]:
+    def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT, on_gap: OnGap | None = None) -> list[Entry[T]]:
         """The durable entries after the one with this `id`, as soon as there are any, or none after `timeout` seconds (at most 60).
 
         It takes no lock, and releases none: commit first, or no other request can append.
+        It reports an end and a gap as `tail` does, and also raises `LogEnded` if the log of `after` was cleared.
         """
-        _wire.check_may_block()
-        return _wire.run(self._wait(after, timeout))
+        return self._next(Reader(after, "after" if after else self._session.cursor, on_gap), timeout)
 
-    def tail(self, after: str | None = None) -> Iterator[Entry[T]]:
-        """The same without end."""
+    def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> Iterator[Entry[T]]:
+        """Yields each entry after the one with this `id`, once it is durable. Commit first, as for `wait`.
+
+        Raises `LogEnded` when the entity is deleted or expires. Where entries are missing it calls `on_gap()`, or else raises `LogTrimmed`.
+        """
+        reader = Reader(after, self._session.cursor, on_gap)
         while True:
-            for entry in self.wait(after):
-                after = entry.id
-                yield entry
+            yield from self._next(reader, WAIT_TIMEOUT)
+
+    def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
+        _wire.check_may_block()
+        entries, _ = _wire.run(self._wait(reader, timeout))
+        return entries
 
 
 class AsyncLog(BaseLog[T]):
     """A `Log` whose reads are awaited."""
 
     async def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
+        """At most `limit` entries, from the index `start`."""
         return await self._session.arun(self._read(start, limit))
 
     async def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
+        """The newest `count` entries, optionally of those below the index `before`."""
         return await self._session.arun(self._last(count, before))
 
     async def indexes(self) -> range:
+        """The indexes that have not been trimmed. The next entry gets `stop`."""
         return await self._session.arun(self._indexes())
 
-    async def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT) -> list[Entry[T]]:
-        return await _wire.arun(self._wait(after, timeout))
+    async def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT, on_gap: OnGap | None = None) -> list[Entry[T]]:
+        """Waits for the next durable entries, as `Log.wait` does. `on_gap` may be `async`."""
+        return await self._next(Reader(after, "after" if after else self._session.cursor, on_gap), timeout)
 
-    async def tail(self, after: str | None = None) -> AsyncIterator[Entry[T]]:
+    async def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> AsyncIterator[Entry[T]]:
+        """Yields each durable entry until the entity ends, as `Log.tail` does. `on_gap` may be `async`."""
+        reader = Reader(after, self._session.cursor, on_gap)
         while True:
-            for entry in await self.wait(after):
-                after = entry.id
+            for entry in await self._next(reader, WAIT_TIMEOUT):
                 yield entry
+
+    async def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
+        entries, reporting = await _wire.arun(self._wait(reader, timeout))
+        if inspect.isawaitable(reporting):
+            await reporting
+        return entries

@@ -4,16 +4,19 @@ import json
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, Unpack, overload
+from typing import Any, Generic, Unpack, overload
 
 from . import _running, _wire
-from ._caller import Posted, WrongCaller, check_caller
+from ._caller import Posted, Refused, check_caller
 from ._codec import Codec, load
 from ._collections import AsyncLog, AsyncMap, Log, Map
 from ._kind import DEFAULT_KIND, Kind
+from ._messages import Call, schema_of
+from ._outside import OutsideSession
 from ._schema import Migrate, Schema
-from ._session import OutsideSession, Session, initial
+from ._session import Session, initial
 from ._times import Retries, repetition, retry_policy, seconds
+from ._typing import ModelOf, Sendable, V
 from ._wire import FunkError, Steps, T, body_of, escape, named, new_name, query
 
 
@@ -29,7 +32,7 @@ def _when(after: float | timedelta | None, at: datetime | None) -> str:
     raise ValueError("give either `after` or `at`")
 
 
-class View:
+class View(Generic[V]):
     _is_snapshot = True
 
     def __init__(self, session: Session) -> None:
@@ -37,6 +40,7 @@ class View:
 
     @property
     def key(self) -> str:
+        """The entity's key, without percent-encoding."""
         return self._session.key
 
     @property
@@ -57,48 +61,65 @@ class View:
             return load(model, self._session.schema.read(model, data))
 
 
-class Snapshot(View):
+class Snapshot(View[V]):
     """Reads what is durable, without the lock."""
 
+    # The first two apply only to an entity without a type argument.
     @overload
-    def get(self, model: type[T], default: None) -> T | None: ...
+    def get(self: "Snapshot[object]", model: type[T], default: None) -> T | None: ...
     @overload
-    def get(self, model: type[T], default: T = ...) -> T: ...
+    def get(self: "Snapshot[object]", model: type[T], default: T = ...) -> T: ...
     @overload
-    def get(self) -> Any: ...
+    def get(self, model: ModelOf[T, V], default: None) -> T | None: ...
+    @overload
+    def get(self, *, default: None) -> V | None: ...
+    @overload
+    def get(self, model: ModelOf[T, V], default: T = ...) -> T: ...
+    @overload
+    def get(self, *, default: V = ...) -> V: ...
     def get(self, model: Any = None, default: Any = ...) -> Any:
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return self._session.run(self._get(model, default))
 
     def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> Map[T]:
-        """Its rows have versions as the value of a `Kind` does."""
+        """The map of this name. Its rows have versions as the value of a `Kind` does."""
         return Map(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
 
     def log(self, name: str, model: type[T]) -> Log[T]:
+        """The log of this name, whose entries have this model."""
         return Log(self._session, name, model, self._is_snapshot)
 
 
-class AsyncSnapshot(View):
+class AsyncSnapshot(View[V]):
     """A `Snapshot` whose reads are awaited."""
 
+    # The first two apply only to an entity without a type argument.
     @overload
-    async def get(self, model: type[T], default: None) -> T | None: ...
+    async def get(self: "AsyncSnapshot[object]", model: type[T], default: None) -> T | None: ...
     @overload
-    async def get(self, model: type[T], default: T = ...) -> T: ...
+    async def get(self: "AsyncSnapshot[object]", model: type[T], default: T = ...) -> T: ...
     @overload
-    async def get(self) -> Any: ...
+    async def get(self, model: ModelOf[T, V], default: None) -> T | None: ...
+    @overload
+    async def get(self, *, default: None) -> V | None: ...
+    @overload
+    async def get(self, model: ModelOf[T, V], default: T = ...) -> T: ...
+    @overload
+    async def get(self, *, default: V = ...) -> V: ...
     async def get(self, model: Any = None, default: Any = ...) -> Any:
         """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
         return await self._session.arun(self._get(model, default))
 
     def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> AsyncMap[T]:
+        """The map of this name. Its rows have versions as the value of a `Kind` does."""
         return AsyncMap(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
 
     def log(self, name: str, model: type[T]) -> AsyncLog[T]:
+        """The log of this name, whose entries have this model."""
         return AsyncLog(self._session, name, model, self._is_snapshot)
 
 
-class BaseEntity(View):
+class BaseEntity(View[V]):
     _is_snapshot = False
 
     @property
@@ -131,11 +152,11 @@ class BaseEntity(View):
         """Fails the request with 403 unless the proxy itself has posted it. Begin the handlers of `--timer`, `--inbox` and `--job` with it."""
         try:
             check_caller(self._session.caller, expected)
-        except WrongCaller as error:
+        except Refused as error:
             self._session.failure = error
             raise
 
-    def set(self, value: object) -> None:
+    def set(self, value: V) -> None:
         """Replaces the value. `bytes` are stored as they are, and all else as JSON."""
         if value is None:
             raise TypeError("None stands for a missing value; use delete() to remove an entity")
@@ -148,10 +169,13 @@ class BaseEntity(View):
     @overload
     def send(self, key: str, message: object, *, after: float | timedelta = 0) -> None: ...
     @overload
-    def send(self, kind: Kind, key: str, message: object, /, *, after: float | timedelta = 0) -> None: ...
+    def send(self: "BaseEntity[object]", kind: Kind, key: str, message: object, /, *, after: float | timedelta = 0) -> None: ...
+    @overload
+    def send(self, kind: Kind, key: str, message: Sendable, /, *, after: float | timedelta = 0) -> None: ...
     def send(self, *arguments: Any, after: float | timedelta = 0, **named: Any) -> None:
         """Commits a message with this transaction. It takes effect once, in the handler that `kind` has for its class.
 
+        If that handler rejects it, the sender's `on_rejected` handler is told.
         Without a kind it carries no type, and is posted to `--inbox` for the kind `proxy`.
         """
         if arguments and isinstance(arguments[0], Kind):
@@ -162,7 +186,9 @@ class BaseEntity(View):
     def _send_typed(self, when: str, kind: Kind, key: str, message: object) -> None:
         self._session.check_receiver(kind)
         receiver = f"key={escape(key)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
-        self._session.write("POST", f"/send?{receiver}&{when}", kind._pack(message))
+        sender = self._session.kind
+        notify = "&notify=true" if sender and schema_of(type(message)).name in sender._rejections else ""
+        self._session.write("POST", f"/send?{receiver}&{when}{notify}", kind._pack(message))
 
     def _send_plain(self, when: str, key: str, message: object) -> None:
         self._session.write("POST", f"/send?key={escape(key)}&{when}", self._session.codec.encode(type(message), message))
@@ -185,6 +211,7 @@ class BaseEntity(View):
         self._session.write("PUT", new_name("timers", name) + query(times))
 
     def cancel_timer(self, name: str) -> None:
+        """Removes the timer, if it is set."""
         self._session.write("DELETE", named("timers", name))
 
     def set_expiry(self, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
@@ -192,6 +219,7 @@ class BaseEntity(View):
         self._session.write("PUT", f"/expiry?{_when(after, at)}")
 
     def cancel_expiry(self) -> None:
+        """Removes the expiry, if one is set."""
         self._session.write("DELETE", "/expiry")
 
     def start_job(
@@ -220,6 +248,7 @@ class BaseEntity(View):
         self._session.write("PUT", new_name("jobs", name) + (query(policy) if policy else ""))
 
     def cancel_job(self, name: str) -> None:
+        """Ends the job without running `on_job_failed`."""
         self._session.write("DELETE", named("jobs", name))
 
     def abort_job(self, name: str, reason: str) -> None:
@@ -260,20 +289,24 @@ class BaseEntity(View):
             return [(signal["name"], load(model, body_of(signal))) for signal in json.loads(body_of(reply))["signals"]]
 
 
-class Entity(BaseEntity, Snapshot):
+class Entity(BaseEntity[V], Snapshot[V]):
     """The state of one key. The first read locks it, and a response below 400 commits all changes together."""
 
     @property
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> Snapshot[V]:
+        """Reads what is durable, without the lock."""
         return Snapshot(self._session)
 
     def timer(self, name: str) -> datetime | None:
+        """When the timer fires next, or None if it is not set."""
         return self._session.run(self._time(named("timers", name)))
 
     def expiry(self) -> datetime | None:
+        """When the entity is deleted, or None."""
         return self._session.run(self._time("/expiry"))
 
     def has_job(self, name: str) -> bool:
+        """Whether the job has been started and has not ended."""
         return self._session.run(self._has_job(name))
 
     def signal_job(self, job: str, name: str, value: object) -> bool:
@@ -295,16 +328,22 @@ class Entity(BaseEntity, Snapshot):
         return self._session.run(self._take_unread_signals(job, model))
 
     @overload
+    def call(self, kind: Kind, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
     def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
     def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
-        """Runs the handler that `kind` has for the message, and returns its result as a `reply`. Raises `CallError`.
+        """Runs the handler that `kind` has for the message, and returns its result. Raises `CallError`.
 
-        The other entity commits by itself, whatever becomes of this transaction. Calls with one `idempotency_key` take effect once.
+        The result has the type `reply`, or else the one that the message declares with `Call`, or else that of the handler's annotation.
+        The other entity commits by itself, whatever becomes of this transaction.
+
+        If a message, timer, call, step or request with an `Idempotency-Key` runs again and makes an equal call, that takes effect once.
+        Anywhere else, pass an `idempotency_key`. Either lasts for --keep-idempotency-keys (10 minutes).
         """
         _wire.check_may_block()
-        return _wire.run(kind._call(self._session.url_for_others, key, message, reply, idempotency_key))
+        return _wire.run(kind._call(self._session, key, message, reply, idempotency_key))
 
     def commit(self) -> None:
         """Makes the changes durable and unlocks the key. Afterwards `get` the value again."""
@@ -315,20 +354,24 @@ class Entity(BaseEntity, Snapshot):
         self._session.run(self._session.end("rollback"))
 
 
-class AsyncEntity(BaseEntity, AsyncSnapshot):
+class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
     """An `Entity` whose reads, `commit` and `rollback` are awaited."""
 
     @property
-    def snapshot(self) -> AsyncSnapshot:
+    def snapshot(self) -> AsyncSnapshot[V]:
+        """Reads what is durable, without the lock."""
         return AsyncSnapshot(self._session)
 
     async def timer(self, name: str) -> datetime | None:
+        """When the timer fires next, or None if it is not set."""
         return await self._session.arun(self._time(named("timers", name)))
 
     async def expiry(self) -> datetime | None:
+        """When the entity is deleted, or None."""
         return await self._session.arun(self._time("/expiry"))
 
     async def has_job(self, name: str) -> bool:
+        """Whether the job has been started and has not ended."""
         return await self._session.arun(self._has_job(name))
 
     async def signal_job(self, job: str, name: str, value: object) -> bool:
@@ -344,43 +387,54 @@ class AsyncEntity(BaseEntity, AsyncSnapshot):
         return await self._session.arun(self._take_unread_signals(job, model))
 
     @overload
+    async def call(self, kind: Kind, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
     async def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    # Where the reply does not fit its use, mypy tries further overloads. The next two keep it from reaching `Any`.
+    @overload
+    async def call(self, kind: Kind, key: str, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
+    @overload
+    async def call(self, kind: Kind, key: str, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
     async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """See `Entity.call`."""
-        return await _wire.arun(kind._call(self._session.url_for_others, key, message, reply, idempotency_key))
+        return await _wire.arun(kind._call(self._session, key, message, reply, idempotency_key))
 
     async def commit(self) -> None:
+        """Makes the changes durable and unlocks the key. Afterwards `get` the value again."""
         await self._session.arun(self._session.end("commit"))
 
     async def rollback(self) -> None:
+        """Discards the changes and unlocks the key."""
         await self._session.arun(self._session.end("rollback"))
 
 
-class transaction:
+class transaction(Generic[V]):
     """An entity outside any request, for `with` or `async with`. The end of the block commits, and an exception rolls back.
 
-    The transactions of one process for one entity run in the order in which they are entered.
+    The transactions of one process for one entity run in the order in which they are entered, and share commits.
     Raises `FunkError` with 421 if another node owns the key, and with 412 if the key has changed its owner since `epoch`.
+
+    With `pipelined`, reads return changes that are not durable yet. Pass what you read to nothing but the entity until the block has ended.
     """
 
-    def __init__(self, key: str, epoch: int | None = None, *, kind: Kind | None = None) -> None:
-        self._session, self._epoch = OutsideSession(kind, key), epoch
+    def __init__(self, key: str, epoch: int | None = None, *, kind: Kind[V] | None = None, pipelined: bool = False) -> None:
+        self._session, self._epoch = OutsideSession(kind, key, pipelined), epoch
 
     def _begin(self) -> Steps[None]:
         self._session.is_nested = any(isinstance(session, OutsideSession) for session in _running.open_sessions())
         yield from self._session.begin(self._epoch)
         _running.begin_transaction(self._session)
 
-    def __enter__(self) -> Entity:
+    def __enter__(self) -> Entity[V]:
         self._session.run(self._begin())
         return Entity(self._session)
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
         self._session.run(self._session.finish(error is None))
 
-    async def __aenter__(self) -> AsyncEntity:
+    async def __aenter__(self) -> AsyncEntity[V]:
         await self._session.arun(self._begin())
         return AsyncEntity(self._session)
 

@@ -14,6 +14,7 @@ from ._kind import Kind
 from ._outcomes import ask_outcome, result_of
 from ._session import Session
 from ._times import Duration, Retries, retry_policy, seconds
+from ._typing import V
 from ._wire import Steps, T, body_of, check_may_block, named
 
 # With a mapping, each name has the model of its value.
@@ -44,7 +45,7 @@ def _complete(work: Coroutine[Any, Any, T]) -> T:
         return complete(work)
 
 
-class BaseJob(BaseEntity):
+class BaseJob(BaseEntity[V]):
     def __init__(self, session: Session, name: str, attempt: Attempt | None = None) -> None:
         super().__init__(session)
         self.name = name
@@ -93,14 +94,21 @@ class BaseJob(BaseEntity):
         return None if data is None else self._attempt.decode(model, data)
 
 
-class Job(BaseJob, Entity):
+class Job(BaseJob[V], Entity[V]):
     """What the handler of a job gets. It starts again from its first line after an error, a crash or a wait, and skips the stored steps.
 
     Each step, wait and sleep has a name of its own, and commits the open transaction. They raise only the exceptions of your own actions.
     To wait, or after any other error, they end the attempt with an exception that `except Exception` does not catch. `finally` blocks run.
     """
 
-    def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T:
+    # A result that does not fit its model becomes `object`, so that its use is an error.
+    @overload
+    def step(self, name: str, action: Callable[[str], T], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    @overload
+    def step(self, name: str, action: Callable[[str], T], model: type[object], **retries: Unpack[Retries]) -> object: ...  # type: ignore[overload-cannot-match]
+    @overload
+    def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
+    def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
         """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
 
         An action that fails or is cut off runs again with the same id: pass that to the outside service as an idempotency key.
@@ -109,10 +117,9 @@ class Job(BaseJob, Entity):
         If the job catches the action's exception and continues, later attempts get that exception, and do not run the action.
         With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last attempt.
         """
-        result: T = _complete(self._attempt.step(name, action, model, retry_policy(retries)))
-        return result
+        return _complete(self._attempt.step(name, action, model, retry_policy(retries)))
 
-    def update_once(self, name: str, change: Callable[[Any], T], model: Any = Any) -> T:
+    def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T:
         """A step that calls `change(value)` with the entity's value. Other branches of the job wait for it."""
         result: T = _complete(self._attempt.step(name, lambda _: change(self.get()), model, is_update=True))
         return result
@@ -162,9 +169,15 @@ class Job(BaseJob, Entity):
         return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
 
-class AsyncJob(BaseJob, AsyncEntity):
+class AsyncJob(BaseJob[V], AsyncEntity[V]):
     """A `Job` whose steps and waits are awaited. An action may be `async`."""
 
+    @overload
+    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    @overload
+    async def step(self, name: str, action: Callable[[str], T], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    @overload
+    async def step(self, name: str, action: Callable[[str], T], model: type[object], **retries: Unpack[Retries]) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
     async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
     @overload
@@ -174,10 +187,10 @@ class AsyncJob(BaseJob, AsyncEntity):
         return await self._attempt.step(name, action, model, retry_policy(retries))
 
     @overload
-    async def update_once(self, name: str, change: Callable[[Any], Awaitable[T]], model: Any = Any) -> T: ...
+    async def update_once(self, name: str, change: Callable[[V], Awaitable[T]], model: Any = Any) -> T: ...
     @overload
-    async def update_once(self, name: str, change: Callable[[Any], T], model: Any = Any) -> T: ...
-    async def update_once(self, name: str, change: Callable[[Any], Any], model: Any = Any) -> Any:
+    async def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T: ...
+    async def update_once(self, name: str, change: Callable[[V], Any], model: Any = Any) -> Any:
         """See `Job.update_once`."""
 
         async def action(_: str) -> Any:
@@ -191,6 +204,7 @@ class AsyncJob(BaseJob, AsyncEntity):
     @overload
     async def result(self, step: str, model: Any = Any) -> Any: ...
     async def result(self, step: str, model: Any = Any) -> Any:
+        """The stored result of a step, or None. It runs nothing, and locks the key as any read does."""
         return await self._session.arun(self._result(step, model))
 
     async def begun(self, step: str) -> str | None:
@@ -214,6 +228,7 @@ class AsyncJob(BaseJob, AsyncEntity):
         return await self._wait("events", name, model, timeout)
 
     async def sleep(self, name: str, duration: Duration) -> None:
+        """Waits for a time. A number is in seconds."""
         await self._wait("sleeps", name, None, duration)
 
     async def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
@@ -225,9 +240,11 @@ class AsyncJob(BaseJob, AsyncEntity):
         return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
 
     async def commit(self) -> None:
+        """Makes the changes durable and unlocks the key, once no other branch has the transaction."""
         async with self._attempt.turn():
             await super().commit()
 
     async def rollback(self) -> None:
+        """Discards the changes and unlocks the key, once no other branch has the transaction."""
         async with self._attempt.turn():
             await super().rollback()

@@ -1,34 +1,49 @@
 """Kinds of entities, and their handlers."""
 
+import functools
 import inspect
 import re
-import uuid
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
+from ._calls import OutgoingCall
+from ._messages import Call
 from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
+from ._routes import Declaration, RouteOptions
 from ._schema import Migrate, Schema
 from ._tasks import start_thread
 from ._times import Duration, repetition, set_schedule
+from ._typing import A, CallDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply
 from ._wire import FunkError, Steps, T, named, new_name, query
+
+if TYPE_CHECKING:
+    from ._entity import AsyncEntity, Entity
+    from ._job import AsyncJob, Job
+    from ._session import Session
 
 F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[..., Any]
 
 DEFAULT_KIND = "proxy"
-# Those of the handlers that always take two.
-PARAMETERS = {"message": "(entity, message)", "failure": "(job, reason)"}
+# The parameters of the handlers that have no optional one.
+PARAMETERS = {"message": ("entity", "message"), "rejection": ("entity", "message", "rejection"), "failure": ("job", "reason")}
 
 
-class Kind:
+class Kind(Generic[V_co]):
     """Entities with keys of their own, a model for their value, and handlers: `orders = Kind("order", Order)`.
 
     The name is stored, and is the `kind=` of their routes. `migrate(version, data)` takes the JSON of an earlier version of the value, and
-    returns that of the current one. A handler takes an `AsyncEntity` if it is `async`, and otherwise an `Entity`.
+    returns that of the current one. A handler takes an `AsyncEntity[Order]` if it is `async`, and otherwise an `Entity[Order]`.
+
+    Type checkers infer `Kind[Order]` from a class. For a union, write `Kind[Draft | Placed]("order", Draft | Placed)`.
     """
 
+    @overload
+    def __init__(self, name: str, model: type[V_co], *, version: int = 1, migrate: Migrate | None = None) -> None: ...
+    @overload
+    def __init__(self, name: str, model: Any = None, *, version: int = 1, migrate: Migrate | None = None) -> None: ...
     def __init__(self, name: str, model: Any = None, *, version: int = 1, migrate: Migrate | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"the name of a kind has 1 to 64 letters, digits, '_' and '-', unlike {name!r}")
@@ -36,37 +51,53 @@ class Kind:
             raise ValueError(f"the kind {name} needs a model other than bytes to have versions")
         self.name, self.model = name, model
         self._schema = Schema(f"the value of this {name}", version, migrate)
-        # By `timer`, `job`, `message` or `failure`, and name.
+        # By `timer`, `job`, `message`, `rejection` or `failure`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
         self._messages: dict[str, type] = {}
+        self._rejections: dict[str, type] = {}
         self._indexes: dict[str, Index] = {}
 
     def __repr__(self) -> str:
         return f"Kind({self.name!r})"
 
-    def on(self, model: type) -> Callable[[F], F]:
-        """Registers `handler(entity, message)` for the messages and calls of this class. Its result is the reply to a call."""
+    @overload
+    def on(self, model: Callable[..., WithReply[M, R]]) -> "CallDecorator[AsyncEntity[V_co], Entity[V_co], M, R]": ...  # type: ignore[overload-overlap]
+    @overload
+    def on(self, model: type[M]) -> "MessageDecorator[AsyncEntity[V_co], Entity[V_co], M]": ...
+    def on(self, model: Any) -> Any:
+        """Registers `handler(entity, message)` for the messages and calls of this class. Its result is the reply to a call.
+
+        It rejects a call or a message for good by raising `FunkError`, or the framework's `HTTPException`, with a 4xx status.
+        """
         name = _messages.schema_of(model).name
-        register: Callable[[F], F] = self._registrar("message", name)
         if self._messages.setdefault(name, model) is not model:
             raise ValueError(f"{self} has two messages called {name}; rename one with @message(name)")
-        return register
+        return self._registrar("message", name)
 
-    def timer(self, name: str) -> Callable[[F], F]:
+    def on_rejected(self, model: type[M]) -> "RejectionDecorator[AsyncEntity[V_co], Entity[V_co], M]":
+        """Registers `handler(entity, message, rejection)`, which runs in the sender when a message of this class has been rejected."""
+        name = _messages.schema_of(model).name
+        self._rejections.setdefault(name, model)
+        return self._registrar("rejection", name)
+
+    def timer(self, name: str) -> "NameDecorator[AsyncEntity[V_co], Entity[V_co]]":
         """Registers `handler(entity)` for the timers `NAME` and `NAME:ANYTHING`. A second parameter gets what follows the colon."""
         return self._registrar("timer", _plain(name))
 
-    def job(self, name: str) -> Callable[[F], F]:
-        """The same for jobs. The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
+    def job(self, name: str) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
+        """Registers `handler(job)` for the jobs `NAME` and `NAME:ANYTHING`. It gets an `AsyncJob` or a `Job`, which has steps and waits.
 
-        Its entity is an `AsyncJob` or a `Job`, which has steps and waits.
+        The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
         """
         return self._registrar("job", _plain(name))
 
-    def on_job_failed(self, handler: F) -> F:
+    @overload
+    def on_job_failed(self, handler: "Callable[[AsyncJob[V_co], str], A]") -> Callable[..., A]: ...
+    @overload
+    def on_job_failed(self, handler: "Callable[[Job[V_co], str], T]") -> Callable[..., T]: ...
+    def on_job_failed(self, handler: Handler) -> Handler:
         """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
-        register: Callable[[F], F] = self._registrar("failure", "of a job")
-        return register(handler)
+        return self._registrar("failure", "of a job")(handler)
 
     def schedule(self, key: str, timer: str, *, every: Duration | None = None, cron: str | None = None, zone: str = "UTC") -> None:
         """Sets a repeating timer of one entity as soon as the cluster serves. Call it at the program's start, after its handler is registered.
@@ -94,7 +125,7 @@ class Kind:
             raise FunkError(500, "the job cannot run while this transaction is open; commit() first")
         return _running.from_here(lambda url: await_result(url, self.name, key, job, model, timeout))
 
-    def index(self, name: str, terms: Derive, *, version: int = 1) -> Index:
+    def index(self, name: str, terms: Derive[V_co], *, version: int = 1) -> Index:
         """Declares an index: `by_status = orders.index("status", lambda order: [order.status])`.
 
         `terms` returns any number of terms, and depends on nothing but the value. Raise `version` when you change it.
@@ -123,30 +154,50 @@ class Kind:
         _wire.check_may_block()
         return _wire.run(read_page(self, None, states, conditions))
 
-    def keyed_by(self, parameter: str, source: Any = None, *, sync: bool | None = None) -> Any:
-        """FastAPI's dependency for the entity whose key is this parameter: `order: Annotated[AsyncEntity, orders.keyed_by("id")]`.
+    def keyed_by(self, parameter: str, source: Any = None, *, sync: bool | None = None, **options: Unpack[RouteOptions]) -> Any:
+        """FastAPI's dependency for the entity whose key is this parameter: `order: Annotated[AsyncEntity[Order], orders.keyed_by("id")]`.
 
         `source` is `Header()` or `Cookie()` for a key that is neither in the path nor in the query. A `def` handler gets an `Entity`. In a
         dependency of your own, choose with `sync`.
+
+        It declares the route to the proxy, with `state` and `deadline`. If FastAPI converts the key, any but its canonical spelling gets 404.
         """
         from .fastapi import _keyed_entity
 
-        return _keyed_entity(self, parameter, source, sync)
+        return _keyed_entity(self, Declaration(self.name, parameter, options), source, sync)
 
-    def value(self, parameter: str, source: Any = None) -> Any:
-        """The same for the entity's value, whose changes are stored: `cart: Annotated[Cart, carts.value("id")]`."""
+    def value(self, parameter: str, source: Any = None, **options: Unpack[RouteOptions]) -> Any:
+        """A dependency like `keyed_by` for the entity's value, whose changes are stored: `cart: Annotated[Cart, carts.value("id")]`."""
         from .fastapi import _keyed_value
 
-        return _keyed_value(self, parameter, source)
+        return _keyed_value(self, Declaration(self.name, parameter, options), source)
+
+    def view(self, parameter: str, **options: Unpack[RouteOptions]) -> ViewDecorator[V_co]:
+        """Decorates a view function of Flask, Django or Starlette whose key is this parameter of the path. The entity becomes its first argument.
+
+        It declares the route to the proxy, with `state` and `deadline`. If the path converts the key, any spelling but `str(key)` gets 404.
+        """
+        from ._views import with_entity
+
+        return functools.partial(with_entity, self, Declaration(self.name, parameter, options))
 
     @overload
+    async def call(self, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    @overload
     async def call(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    # Where the reply does not fit its use, mypy tries further overloads. The next two keep it from reaching `Any`.
+    @overload
+    async def call(self, key: str, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
+    @overload
+    async def call(self, key: str, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
     async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """Calls an entity from code that has none, such as a route without a key. It needs FUNK_STATE_URL_FILE. See `AsyncEntity.call`."""
-        return await _wire.arun(self._call_from_here(key, message, reply, idempotency_key))
+        return await _wire.arun(self._call(None, key, message, reply, idempotency_key))
 
+    @overload
+    def call_sync(self, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
     def call_sync(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
@@ -154,15 +205,12 @@ class Kind:
     def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """`call` for threads."""
         _wire.check_may_block()
-        return _wire.run(self._call_from_here(key, message, reply, idempotency_key))
+        return _wire.run(self._call(None, key, message, reply, idempotency_key))
 
-    def _call(self, url: Callable[[], str], key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
-        return _messages.call(url, self.name, key, self._pack(message), reply, idempotency_key)
-
-    def _call_from_here(self, key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
-        """Inside a handler or a transaction the call is that entity's, so that the proxy can find a cycle."""
-        idempotency_key = idempotency_key or str(uuid.uuid4())
-        return _running.from_here(lambda url: self._call(url, key, message, reply, idempotency_key))
+    def _call(self, caller: "Session | None", key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
+        body = self._pack(message)
+        read = _messages.reply_reader(type(message), reply, self._handler("message", _messages.schema_of(type(message)).name))
+        return read((yield from OutgoingCall(self.name, key, body, idempotency_key).send(caller)))
 
     def _check_model(self, model: Any) -> None:
         if self.model not in (None, model):
@@ -190,10 +238,10 @@ class Kind:
         return self._handlers.get(("failure", "of a job"))
 
     def _handler(self, work: str, name: str) -> Handler:
-        name = name if work == "message" else name.partition(":")[0]
+        name = name if work in PARAMETERS else name.partition(":")[0]
         if handler := self._handlers.get((work, name)):
             return handler
-        decorator = f"on({name})" if work == "message" else f"{work}({name!r})"
+        decorator = {"message": f"on({name})", "rejection": f"on_rejected({name})"}.get(work, f"{work}({name!r})")
         raise FunkError(500, f"{self} has no handler for the {work} {name}; register one with `.{decorator}`")
 
 
@@ -201,9 +249,9 @@ def _check_parameters(handler: Handler, work: str) -> None:
     """Otherwise the mistake would show only when the work arrives, which is then retried for ever."""
     signature = inspect.signature(handler, follow_wrapped=False)
     try:
-        signature.bind(*[None] * (2 if work in PARAMETERS or len(signature.parameters) > 1 else 1))
+        signature.bind(*[None] * (len(PARAMETERS.get(work, ())) or (2 if len(signature.parameters) > 1 else 1)))
     except TypeError:
-        parameters = PARAMETERS.get(work, "(entity) or (entity, suffix)")
+        parameters = f"({', '.join(PARAMETERS[work])})" if work in PARAMETERS else "(entity) or (entity, suffix)"
         raise TypeError(f"the handler of a {work} takes {parameters}, and no dependencies, but {handler!r} takes {signature}") from None
 
 

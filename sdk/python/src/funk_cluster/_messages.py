@@ -1,37 +1,42 @@
-"""Messages and replies that carry the name of their type, and calls of other entities."""
+"""Messages and replies that carry the name of their type."""
 
+import base64
+import functools
+import inspect
 import json
-import random
-import time
-import uuid
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import combinations
-from types import NoneType, UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Annotated, Any, Generic, Self, TypeVar, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
-import httpx2
 from pydantic import PydanticUserError
 from pydantic_core import to_json
 
-from . import _running
-from ._codec import Codec, load, shape
+from ._codec import Codec, load, shape, sort_sets
 from ._schema import Migrate, Schema
-from ._wire import FunkError, Pause, Steps, exchange, query
+from ._tasks import logger
+from ._typing import R
+from ._wire import FunkError, body_of
 
 C = TypeVar("C", bound=type)
-
-RETRIED_STATUSES = (502, 503, 504)
-# In seconds. Less than the default --lock-timeout, because the caller may hold a lock.
-CALL_RETRY_TIMEOUT = 20
-MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 
 _schemas: WeakKeyDictionary[type, Schema] = WeakKeyDictionary()
 
 
-class CallError(FunkError):
-    """A call has failed, or its handler has raised a `FunkError`. After 502, 503 or 504 it may have taken effect."""
+class Call(Generic[R]):
+    """The base of a message that declares its reply: `class Reserve(Call[bool])`, as a dataclass or after `BaseModel`.
+
+    `call` returns that type, and type checkers require it of the handler. Such a message can also be sent.
+    """
+
+    __slots__ = ()
+
+    def _with_reply(self, reply: R) -> tuple[Self, R]:
+        """Only for type checkers: see `WithReply`."""
+        return self, reply
 
 
 def message(name: str | None = None, *, version: int = 1, migrate: Migrate | None = None) -> Callable[[C], C]:
@@ -71,16 +76,64 @@ def _check_distinct(model: Any) -> None:
         _check_distinct(argument)
 
 
-def pack(value: object) -> bytes:
+def _resolved(annotation: Any, module: str) -> Any:
+    """Replaces the names in quotes by their classes."""
+    names = getattr(sys.modules.get(module), "__dict__", {})
+    return get_type_hints(SimpleNamespace(__annotations__={"reply": annotation}), names, include_extras=True)["reply"]
+
+
+@functools.lru_cache(maxsize=1024)
+def declared_reply(model: Any) -> Any:
+    """The `R` of a class that derives from `Call[R]`, or else None."""
+    for ancestor in model.__mro__:
+        for base in vars(ancestor).get("__orig_bases__", ()):
+            if get_origin(base) is Call and not isinstance(reply := get_args(base)[0], TypeVar):
+                return _resolved(reply, ancestor.__module__)
+    return None
+
+
+def _content(model: Any, value: object) -> bytes:
     if isinstance(value, bytes):
-        raise TypeError("messages and replies are JSON; encode bytes as text, or put them in a model")
-    schema, data = schema_of(type(value)), Codec().encode(type(value), value, is_strict=True)
-    return b'{"type":%b,"version":%d,"data":%b}' % (to_json(schema.name), schema.version, data)
+        return b'"data":"%b","encoding":"base64"' % base64.b64encode(value)
+    # The idempotency key of a call depends on its bytes.
+    return b'"data":%b' % to_json(sort_sets(value, json.loads(Codec().encode(model, value, is_strict=True))))
 
 
-def pack_reply(value: object) -> bytes:
-    """A container does not know the types of its elements, so only the caller can check them."""
-    return b'{"data":%b}' % to_json(value) if isinstance(value, list | tuple | set | frozenset | dict) else pack(value)
+def pack(value: object) -> bytes:
+    schema = schema_of(type(value))
+    return b'{"type":%b,"version":%d,%b}' % (to_json(schema.name), schema.version, _content(type(value), value))
+
+
+def pack_reply(value: object, declared: Any) -> bytes:
+    """Fails if the caller could not read the value as the `declared` reply, so that the handler commits nothing."""
+    if isinstance(value, list | tuple | set | frozenset | dict):
+        # A container does not know the types of its elements.
+        body = b'{"data":%b}' % to_json(value) if declared in (None, Any) else b"{%b}" % _content(declared, value)
+    else:
+        body = b"" if value is None else pack(value)
+    if declared is not None:
+        _read_reply(declared, body)
+    return body
+
+
+def reply_reader(model: Any, wanted: Any, handler: Callable[..., Any]) -> Callable[[bytes], Any]:
+    """Reads a reply as the type that the caller has given, or else the message, or else the handler."""
+    if (reply := declared_reply(model) if wanted is None else wanted) is not None:
+        return functools.partial(_read_reply, reply)
+
+    def read_as_annotated(body: bytes) -> Any:
+        try:
+            return _read_reply(_resolved(inspect.get_annotations(handler).get("return", Any), handler.__module__), body)
+        except Exception as error:
+            # The call has taken effect, and its caller may not need the reply.
+            logger.warning("the reply to %s stays plain JSON (%s); derive that class from Call[Reply]", model.__name__, type(error).__name__)
+            return _read_reply(Any, body)
+
+    return read_as_annotated
+
+
+def _read_reply(model: Any, body: bytes) -> Any:
+    return Envelope(body or b'{"data":null}').open(model)
 
 
 class Envelope:
@@ -88,40 +141,34 @@ class Envelope:
         try:
             fields = json.loads(body)
             self.type, self._version = fields.get("type"), int(fields.get("version", 1))
-            # In TypeScript, a message without fields has no data.
-            self._data = to_json(fields.get("data", {}) if self.type else fields["data"])
+            self._encoding = fields.get("encoding")
+            # In TypeScript, a message without fields has no data, and neither has an empty reply.
+            data = fields.get("data", {}) if self.type else (fields or {"data": None})["data"]
+            self._data = body_of({self._encoding: data}) if self._encoding else to_json(data)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise FunkError(500, "the message names no type; send it with `entity.send(kind, key, message)`") from error
 
     def open(self, model: Any) -> Any:
         for member in members(model):
             if isinstance(member, type) and (schema := schema_of(member)).name == self.type:
-                return load(member, schema.upgrade(self._version, self._data))
+                return self._load(member, schema.upgrade(self._version, self._data, is_json=not self._encoding))
         # Another class may have the same fields, and would be taken for the expected one.
         if self.type and all(member is NoneType or _is_model(member) for member in members(model)):
             raise FunkError(500, f"the reply is a {self.type}, but the caller expects {model}")
         _check_distinct(model)
-        return load(model, self._data)
+        return self._load(model, self._data)
+
+    def _load(self, model: Any, data: bytes) -> Any:
+        if not self._encoding:
+            # `load` would take the JSON itself for the bytes.
+            return load(Annotated[bytes, "in JSON"] if model is bytes else model, data)
+        if model is Any:
+            return data.decode() if self._encoding == "text" else data
+        for member in members(model):
+            if isinstance(member, type) and issubclass(member, bytes | str):
+                return member(data) if issubclass(member, bytes) else member(data.decode())
+        return load(model, data)
 
 
 def _is_model(model: Any) -> bool:
     return hasattr(model, "__pydantic_fields__") or hasattr(model, "__dataclass_fields__")
-
-
-def call(url: Callable[[], str], kind: str, key: str, body: bytes, reply: Any, idempotency_key: str | None) -> Steps[Any]:
-    """`url` returns a state URL or the secret one, which a restart of the proxy replaces."""
-    headers = {"idempotency-key": idempotency_key or str(uuid.uuid4()), **_running.trace_headers()}
-    deadline, backoff = time.monotonic() + CALL_RETRY_TIMEOUT, MIN_BACKOFF
-    while True:
-        try:
-            target = f"{url()}/call{query({'key': key, 'kind': kind})}"
-            response = yield from exchange(httpx2.Request("POST", target, content=body, headers=headers))
-            break
-        except FunkError as error:
-            if error.status not in RETRIED_STATUSES or time.monotonic() >= deadline:
-                raise CallError(error.status, error.message) from error
-        backoff = min(2 * backoff, MAX_BACKOFF)
-        yield Pause(random.uniform(backoff / 2, backoff))
-    if reply is None:
-        return None
-    return Envelope(response.content).open(reply) if response.content else load(reply, b"null")

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import json
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -10,10 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._attempt import Attempt
+from ._caller import caller_of
+from ._endpoints import endpoints_of
 from ._entity import AsyncEntity, Entity
 from ._job import AsyncJob, Job
 from ._kind import Handler, Kind
-from ._messages import Envelope, pack_reply
+from ._messages import Envelope, declared_reply, pack_reply
+from ._rejections import NOTICE, Rejected, is_final, open_notice, own_error
+from ._routes import routes_of
 from ._running import TRACE_HEADERS
 from ._session import Session
 from ._tasks import in_thread, logger
@@ -43,13 +48,20 @@ MAX_OVERLAP_WAIT = 30
 _attempts: weakref.WeakValueDictionary[tuple[str, str, str], Attempt] = weakref.WeakValueDictionary()
 
 
+def declared_routes(app: object, path: str, header: Callable[[str], str]) -> Reply | None:
+    """The response if this is the request of `funk dev` or `funk routes`, which has no state."""
+    if path != PATH or caller_of(header) != "routes":
+        return None
+    return Reply(200, json.dumps({"routes": routes_of(endpoints_of(app))}).encode())
+
+
 def is_posted(session: Session, path: str) -> bool:
     """Whether the SDK responds by itself. With --timer, --inbox or --job, the work of all kinds arrives at those paths."""
     if path == PATH:
         return True
     if session.caller not in ("timer", "message", "job") or not session.kind:
         return False
-    return any(work == session.caller for work, _ in session.kind._handlers)
+    return any(session.caller == ("message" if work == "rejection" else work) for work, _ in session.kind._handlers)
 
 
 async def handle(session: Session, header: Callable[[str], str], body: bytes) -> Reply:
@@ -57,13 +69,14 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
         return Reply(403, b"this path is reserved for the proxy")
     try:
         with _trace(header):
-            result = await _run(session, header, body)
-        reply = pack_reply(result) if session.caller == "call" and result is not None else b""
+            reply = await _run(session, header, body)
         # The proxy takes no success from here without this header, so it cannot be lost unnoticed.
         added = {"funk-changes": "[]"}
         if not session.is_waiting:
             added |= await session.arun(session.flush(is_last=True, may_use_header=True))
         return Reply(200 if reply else 204, reply, added)
+    except Rejected as error:
+        return Reply(error.status, error.message.encode(errors="replace"), {"funk-rejected": "true"})
     except Exception as error:
         is_rejection = isinstance(error, FunkError) and session.caller == "call" and 400 <= error.status < 500
         if not (is_rejection or session.is_interrupted_by(error)):
@@ -80,21 +93,40 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
         session.close()
 
 
-async def _run(session: Session, header: Callable[[str], str], body: bytes) -> Any:
+async def _run(session: Session, header: Callable[[str], str], body: bytes) -> bytes:
+    """Returns the body of the response."""
     if not (kind := session.kind):
         raise FunkError(EXCUSED if session.caller == "job" else 500, f"the program has no kind {session.kind_name}; add it to `kinds`")
     if session.caller == "index":
-        return await session.arun(session.write_terms())
-    if session.caller == "job":
-        return await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")))
-    if session.caller == "timer":
+        await session.arun(session.write_terms())
+    elif session.caller == "job":
+        await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")))
+    elif session.caller == "timer":
         handler = kind._handler("timer", header("funk-timer"))
-        arguments = _suffix(handler, header("funk-timer"))
+        await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, header("funk-timer")))
     else:
-        envelope = Envelope(body)
+        return await _run_message(session, kind, Envelope(body))
+    return b""
+
+
+async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> bytes:
+    """Runs the handler of a message, of a call, or of the notice of a rejection."""
+    if envelope.type == NOTICE:
+        envelope, rejection = open_notice(envelope)
+        handler = kind._handler("rejection", str(envelope.type))
+        arguments = [envelope.open(kind._rejections[envelope.type]), rejection]
+    else:
         handler = kind._handler("message", str(envelope.type))
         arguments = [envelope.open(kind._messages[envelope.type])]
-    return await _invoke(handler, AsyncEntity(session), Entity(session), arguments)
+    try:
+        result = await _invoke(handler, AsyncEntity(session), Entity(session), arguments)
+    except Exception as error:
+        # What follows from a failure of the state is no verdict on the message.
+        if session.failure or session.is_unreadable(error) or not (own := own_error(error)):
+            raise
+        is_rejected = session.caller == "message" and is_final(own.status)
+        raise (Rejected if is_rejected else FunkError)(own.status, own.message) from error
+    return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
 
 async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> None:

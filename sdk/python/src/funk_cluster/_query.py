@@ -15,7 +15,7 @@ from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query,
 if TYPE_CHECKING:
     from ._kind import Kind
 
-Derive = Callable[[Any], Iterable[Term] | None]
+Derive = Callable[[T], Iterable[Term] | None]
 
 MAX_NAME_BYTES = 64
 MAX_VERSION = 2**32 - 2
@@ -59,13 +59,14 @@ class Page(Generic[T]):
     next: str | None
 
     def keys(self) -> list[str]:
+        """The keys of the entries, in order."""
         return [found.key for found in self.entries]
 
 
 class Index:
     """Finds the entities of a kind by terms that come from their values. Made by `Kind.index`."""
 
-    def __init__(self, kind: "Kind", name: str, derive: Derive, version: int) -> None:
+    def __init__(self, kind: "Kind", name: str, derive: Derive[Any], version: int) -> None:
         self._path = named("indexes", name) + query({"version": version})
         if len(name) > MAX_NAME_BYTES:
             raise ValueError(f"the name of an index has at most {MAX_NAME_BYTES} characters, unlike {name!r}")

@@ -1,8 +1,12 @@
 """What ASGI and WSGI share. The proxy commits at the head of a response and at its end, so the changes must arrive before each."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, NoReturn
 
+from ._caller import Refused
+from ._frameworks import not_found
+from ._keys import is_spelling_of
 from ._kind import Kind
 from ._session import Session
 from ._wire import FunkError, Steps
@@ -10,6 +14,9 @@ from ._wire import FunkError, Steps
 SESSION = "funk_cluster.session"
 # Their `send` and `start_response` write the head as it is.
 SERVERS = ("uvicorn", "gunicorn")
+
+# The scope of ASGI, or the environment of WSGI.
+current_request: ContextVar[Mapping[str, Any]] = ContextVar("funk_request")
 
 
 def writes_head(send: Any) -> bool:
@@ -28,11 +35,27 @@ def session_of(request: Mapping[str, Any], kind: Kind | None = None, key: object
         raise FunkError(500, "the application lacks FunkMiddleware; add it")
     session: Session | None = request[SESSION]
     if session is None:
-        text = "this request has no state; send it through `funk dev` or `funk proxy --state`, with a --key or --route that it matches"
+        text = "this request has no state; send it through `funk dev` or `funk proxy --state`, with a route that it matches (see `funk routes` and --route)"
         raise FunkError(500, f"{text}. A TestClient bypasses the proxy: in tests, use the fixture `funk`")
     if kind:
+        if session.kind_name == kind.name and _is_converted(request, session.key, key):
+            refuse_spelling(request, session, str(key))
         session.bind(kind, key)
     return session
+
+
+def _is_converted(request: Mapping[str, Any], routed: str, key: object) -> bool:
+    """Whether the program's key differs from the proxy's through a conversion, and not because the route names another segment."""
+    if routed == str(key):
+        return False
+    segments = (request.get("path") or request.get("PATH_INFO", "").encode("latin-1").decode(errors="replace")).split("/")
+    return is_spelling_of(routed, key) or (routed in segments and str(key) not in segments)
+
+
+def refuse_spelling(request: Mapping[str, Any], session: Session, canonical: str) -> NoReturn:
+    """Fails the request with 404. Its entity stays unusable even if the program catches that."""
+    session.failure = Refused(404, f"no entity has a key in this spelling; write it as {canonical!r}")
+    raise not_found(request, session.failure.message)
 
 
 class Response:
@@ -43,6 +66,7 @@ class Response:
         self._session, self._writes_head = session, writes_head
         if self._has_ended:
             session.close()
+            session.has_completed = status < 500
 
     def before_head(self, chunk: bytes, is_last: bool) -> Steps[dict[str, str]]:
         """Returns the headers to add to the head, which leaves with `chunk`."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from ._wire import EXPIRED_URL, FunkError, Steps, T, current_secret_url
+from ._wire import FunkError, Steps, T, current_secret_url, is_expired
 
 if TYPE_CHECKING:
     from ._session import Session
@@ -14,6 +14,8 @@ TRACE_HEADERS = ("traceparent", "tracestate")
 # The innermost last. A task may outlive the sessions that it has inherited.
 _sessions: ContextVar[tuple["Session", ...]] = ContextVar("funk_sessions", default=())
 _trace: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("funk_trace", default=())
+# The id of the step whose action is running.
+step_id: ContextVar[str | None] = ContextVar("funk_step_id", default=None)
 
 
 def begin_request(session: "Session | None", header: Callable[[str], str]) -> None:
@@ -23,7 +25,16 @@ def begin_request(session: "Session | None", header: Callable[[str], str]) -> No
 
 
 def begin_transaction(session: "Session") -> None:
-    _sessions.set((*open_sessions(), session))
+    _sessions.set((*_enclosing(), session))
+
+
+def _enclosing() -> list["Session"]:
+    return [session for session in _sessions.get() if session.is_open or session.caller]
+
+
+def innermost() -> "Session | None":
+    """The open transaction, or else the request, even if that has ended."""
+    return next(reversed(_enclosing()), None)
 
 
 def open_sessions() -> list["Session"]:
@@ -42,7 +53,7 @@ def from_here(request: Callable[[Callable[[], str]], Steps[T]]) -> Steps[T]:
             return (yield from request(session.url_for_others))
         except FunkError as error:
             # The request may belong to a task that has outlived the session.
-            if error.status != 410 or EXPIRED_URL not in error.message:
+            if not is_expired(error):
                 raise
     return (yield from request(current_secret_url))
 

@@ -11,7 +11,7 @@ from pydantic_core import to_json
 from ._wire import FunkError
 
 Migrate = Callable[[int, Any], Any]
-"""Takes an earlier version and its JSON, and returns the JSON of the current version."""
+"""Takes an earlier version and its JSON, and returns the JSON of the current version. For a message of bytes, both are bytes."""
 
 # It is no JSON, so a program that knows nothing of versions cannot mistake such a value for its own.
 PREFIX = re.compile(rb"funk:v([1-9][0-9]*)\n")
@@ -30,11 +30,13 @@ class Schema:
         if self.version > 1 and not self.migrate:
             raise ValueError(f"version {self.version} of {self.name} needs `migrate`, to read the earlier ones")
 
-    def upgrade(self, version: int, data: bytes) -> bytes:
+    def upgrade(self, version: int, data: bytes, *, is_json: bool = True) -> bytes:
         if version > self.version:
             problem = f"{self.name} has version {version}, but this program knows only {self.version}"
             raise FunkError(500, f"{problem}; complete the rollout of the newer program")
-        return to_json(self.migrate(version, json.loads(data))) if self.migrate and version < self.version else data
+        if not self.migrate or version == self.version:
+            return data
+        return to_json(self.migrate(version, json.loads(data))) if is_json else bytes(self.migrate(version, data))
 
     def read(self, model: Any, stored: bytes) -> bytes:
         """What is stored, in the current version."""

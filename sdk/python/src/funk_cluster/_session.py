@@ -24,8 +24,7 @@ from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
 from ._schema import Schema
 from ._tasks import in_thread, logger, spawn
-from ._turns import Turn
-from ._wire import FunkError, Steps, T, batches, body_of, exchange, operation, post, query, unescape
+from ._wire import FunkError, Steps, T, batches, body_of, exchange, operation, post, unescape
 
 STATE_URL = re.compile(r"http://127\.0\.0\.1:\d+/\w+")
 # Common servers allow 4 KiB for a response header.
@@ -37,6 +36,7 @@ MAX_STALE_VALUES = 4
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS", "TRACE")
 # The work was cancelled, or its shard has moved. That is routine, and needs no traceback.
 INTERRUPTED = (409, 410, 502, 503)
+NEW_CURSOR = "new"
 UNVERSIONED = Schema("the value")
 # Between these two the proxy takes no response for a success.
 PENDING, COMPLETE = operation("PUT", "/pending"), operation("DELETE", "/pending")
@@ -85,6 +85,11 @@ class Session:
         self.kinds: Mapping[str, Kind] = {}
         self.traceparent: str | None = None
         self.attempt = 1
+        # Whether the proxy recognises this work when it runs again, and whether its handler has reached its response.
+        self.has_cause = False
+        self.has_completed = False
+        # Binds a reader of a log to this entity, so that it never gets the entries of the next one with the same key.
+        self.cursor = NEW_CURSOR
         # Whether a job has begun a wait, which its response commits.
         self.is_waiting = False
         # Whether the proxy stores the errors of steps, and has races.
@@ -138,6 +143,7 @@ class Session:
         if _wire.is_current(session._url):
             session.kind_name = header("funk-kind") or DEFAULT_KIND
             session.attempt = int(header("funk-attempt") or 1)
+            session.has_cause = session.caller in ("timer", "message", "call") or bool(method and header("idempotency-key"))
             session.has_workflows = session.caller == "job" and bool(header("funk-steps"))
             if session.caller == "timer" and header("funk-planned"):
                 session.planned_time = float(header("funk-planned"))
@@ -199,12 +205,18 @@ class Session:
         """Fails unless the proxy has given the request the entity that its handler names."""
         if self.kind_name != kind.name:
             _wire.require_current(self._url)
-            raise FunkError(500, f"the handler expects the kind {kind.name}, not {self.kind_name}; add kind={kind.name} to its --route")
+            raise FunkError(500, f"the handler expects the kind {kind.name}, not {self.kind_name}; run `funk routes` again, or add kind={kind.name} to its --route")
         if self.key != str(key):
-            raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; check {{key}} in its --route")
+            raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; run `funk routes` again, or check {{key}} in its --route")
         if (kind._handlers or kind._indexes) and self.kinds.get(kind.name) is not kind:
             raise _unregistered(kind)
         self.kind = kind
+
+    def own_url(self) -> str:
+        """The state URL, even if it has expired."""
+        if self.is_waiting:
+            raise Suspended
+        return self._url
 
     def url_for_others(self) -> str:
         """For calls and waits, which are no part of the transaction. Through its own URL the proxy learns which lock the caller holds."""
@@ -391,6 +403,7 @@ class Session:
         """Hands over the changes before the proxy commits by itself. Returns the response headers that carry them, if any."""
         changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
         is_pending, self._is_pending, self._is_closed = self._is_pending, False, is_last
+        self.has_completed = is_last
         if may_use_header and not callbacks and sum(len(change) + 1 for change in changes) < MAX_CHANGES_HEADER_BYTES:
             return {"funk-changes": batch for batch in batches(changes + [COMPLETE] * is_pending)}
         if callbacks:
@@ -484,77 +497,25 @@ class Session:
 
     def _call(self, operations: list[str]) -> Steps[list[dict[str, Any]]]:
         replies = []
-        try:
+        with self._recording_failure():
             # A stream's call may overtake its head, and must not join, and then roll back, the changes that the head acknowledges.
             if self._owes_commit and not self._is_closed:
                 self._owes_commit = False
                 yield from self._post(f"[{operation('POST', '/commit')}]")
             for batch in batches(operations):
                 replies += yield from self._post(batch)
+        return replies
+
+    @contextmanager
+    def _recording_failure(self) -> Iterator[None]:
+        try:
+            yield
         except FunkError as error:
             self.failure = error
             raise
         except BaseException:
             self.failure = FunkError(500, "a call was cancelled, so its changes may be missing; roll back")
             raise
-        return replies
-
-
-class OutsideSession(Session):
-    """Outside a request a URL serves one transaction. This gets a new one for each, all in the epoch of the first."""
-
-    def __init__(self, kind: Kind | None, key: str) -> None:
-        super().__init__(key, 0, "")
-        self.kind, self.kind_name = kind, kind.name if kind else DEFAULT_KIND
-        # A nested transaction would wait for the turn of the one around it.
-        self.is_nested = False
-        self._turn: Turn | None = None
-
-    def begin(self, epoch: int | None) -> Steps[None]:
-        try:
-            if not self.is_nested:
-                self._turn = Turn((self.kind_name, self.key))
-                yield from self._turn.take()
-            kind = None if self.kind_name == DEFAULT_KIND else self.kind_name
-            response = yield from post(_wire.secret_url() + query({"key": self.key, "kind": kind, "epoch": epoch}))
-        except BaseException:
-            self._end_turn()
-            raise
-        self._url, self.epoch = response.headers["location"], int(response.headers["funk-epoch"])
-
-    def finish(self, has_succeeded: bool) -> Steps[None]:
-        try:
-            if has_succeeded:
-                yield from self.end("commit")
-        finally:
-            try:
-                with suppress(FunkError):
-                    yield from self.end("rollback")
-            finally:
-                self.close()
-                self._end_turn()
-
-    def _end_turn(self) -> None:
-        if self._turn:
-            self._turn.end()
-            self._turn = None
-
-    def _post(self, batch: str) -> Steps[Any]:
-        if not self._url:
-            yield from self.begin(self.epoch)
-        return (yield from super()._post(batch))
-
-    def _end(self, changes: list[str], how: str) -> Steps[None]:
-        try:
-            if changes or self._url:
-                yield from super()._end(changes, how)
-        except FunkError as error:
-            # A failed commit or a timeout has already ended the URL.
-            if (how, error.status) != ("rollback", 410):
-                raise
-            self.failure = None
-        self._url = ""
-        self._end_turn()
 
 
 def _unregistered(kind: Kind) -> FunkError:

@@ -11,13 +11,15 @@ import json
 import os
 import re
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 import httpx2
+
+from . import _connections
 
 
 @dataclass(frozen=True)
@@ -28,8 +30,17 @@ class Pause:
     until: concurrent.futures.Future[Any] | None = None
 
 
+@dataclass(frozen=True)
+class Exchange:
+    """A step that sends a request. `on_head` gets the status and the headers before the body has arrived."""
+
+    request: httpx2.Request
+    on_head: Callable[[int, httpx2.Headers], None]
+
+
 T = TypeVar("T")
-Steps = Generator[httpx2.Request | Pause, Any, T]
+Step = Exchange | Pause
+Steps = Generator[Step, Any, T]
 
 MAX_BATCH_BYTES = 2 << 20
 MAX_BATCH_OPERATIONS = 4096
@@ -43,15 +54,25 @@ LIMITS = httpx2.Limits(max_connections=None, max_keepalive_connections=64)
 
 
 class FunkError(Exception):
-    """A use of the state has failed. `status` is the proxy's HTTP status, or the one that it would have given."""
+    """A use of the state has failed. `status` is the proxy's HTTP status, or the one that it would have given.
 
-    def __init__(self, status: int, message: str) -> None:
+    A handler raises it to reject a call or a message. `is_handled` says that the handler of a call has done so.
+    """
+
+    is_handled = False
+
+    def __init__(self, status: int, message: str, *, is_handled: bool = False) -> None:
         super().__init__(status, message)
         self.status = status
         self.message = message
+        self.is_handled = is_handled
 
     def __str__(self) -> str:
         return f"{self.message} ({self.status})"
+
+
+def is_expired(error: FunkError) -> bool:
+    return error.status == 410 and EXPIRED_URL in error.message and not error.is_handled
 
 
 def escape(text: str) -> str:
@@ -134,13 +155,13 @@ def post(url: str, content: str = "") -> Steps[httpx2.Response]:
     return exchange(httpx2.Request("POST", url, content=content))
 
 
-def exchange(request: httpx2.Request) -> Steps[httpx2.Response]:
+def exchange(request: httpx2.Request, on_head: Callable[[int, httpx2.Headers], None] = lambda *_: None) -> Steps[httpx2.Response]:
     try:
-        response: httpx2.Response = yield request
+        response: httpx2.Response = yield Exchange(request, on_head)
     except httpx2.TransportError as error:
         raise FunkError(502, f"the connection to the proxy failed, and a commit may have succeeded: {error!r}") from error
     if not response.is_success:
-        raise FunkError(response.status_code, response.text.strip())
+        raise FunkError(response.status_code, response.text.strip(), is_handled="funk-handled" in response.headers)
     return response
 
 
@@ -149,11 +170,6 @@ def exchange(request: httpx2.Request) -> Steps[httpx2.Response]:
 def _transport(_process: int) -> httpx2.HTTPTransport:
     """A forked worker must not share its parent's connections."""
     return httpx2.HTTPTransport(limits=LIMITS, trust_env=False)
-
-
-@functools.lru_cache(maxsize=16)
-def _async_transport(_loop: asyncio.AbstractEventLoop) -> httpx2.AsyncHTTPTransport:
-    return httpx2.AsyncHTTPTransport(limits=LIMITS, trust_env=False)
 
 
 def is_in_event_loop() -> bool:
@@ -169,9 +185,10 @@ def check_may_block() -> None:
         raise RuntimeError("this call would block the event loop, and with it the holder of the lock; use its async form")
 
 
-def _perform(step: httpx2.Request | Pause) -> httpx2.Response | None:
-    if isinstance(step, httpx2.Request):
-        response = _transport(os.getpid()).handle_request(step)
+def _perform(step: Step) -> httpx2.Response | None:
+    if isinstance(step, Exchange):
+        response = _transport(os.getpid()).handle_request(step.request)
+        step.on_head(response.status_code, response.headers)
         response.read()
         return response
     if step.until:
@@ -181,11 +198,9 @@ def _perform(step: httpx2.Request | Pause) -> httpx2.Response | None:
     return None
 
 
-async def _aperform(step: httpx2.Request | Pause) -> httpx2.Response | None:
-    if isinstance(step, httpx2.Request):
-        response = await _async_transport(asyncio.get_running_loop()).handle_async_request(step)
-        await response.aread()
-        return response
+async def _aperform(step: Step) -> httpx2.Response | None:
+    if isinstance(step, Exchange):
+        return await _connections.send(step.request, step.on_head)
     if step.until:
         await asyncio.wait([asyncio.wrap_future(step.until)], timeout=step.seconds)
     else:

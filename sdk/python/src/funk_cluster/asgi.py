@@ -5,12 +5,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from typing import Any
 
 from . import _posted, _running
-from ._caller import WrongCaller
+from ._caller import Refused
 from ._entity import AsyncEntity, Entity
 from ._kind import Kind, by_name
-from ._response import SESSION, Response, session_of, writes_head
+from ._response import SESSION, Response, current_request, session_of, writes_head
 from ._session import Session
 from ._tasks import logger, until_stopped
+from ._typing import V
 from ._wire import FunkError
 
 __all__ = ["FunkMiddleware", "entity", "sync_entity"]
@@ -20,13 +21,13 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 
-def entity(scope: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> AsyncEntity:
+def entity(scope: Mapping[str, Any], kind: Kind[V] | None = None, key: object = None) -> AsyncEntity[V]:
     """The entity of a request or a WebSocket. Fails if it has another kind or key."""
     return AsyncEntity(session_of(scope, kind, key))
 
 
-def sync_entity(scope: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> Entity:
-    """The same for a view that runs in a thread."""
+def sync_entity(scope: Mapping[str, Any], kind: Kind[V] | None = None, key: object = None) -> Entity[V]:
+    """The entity of a request, as `entity` returns it, for a view that runs in a thread."""
     return Entity(session_of(scope, kind, key))
 
 
@@ -47,13 +48,17 @@ class FunkMiddleware:
 
         session = scope[SESSION] = Session.of_request(header, scope.get("method", ""), self._kinds)
         _running.begin_request(session, header)
+        current_request.set(scope)
+        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
         if session is None:
+            if routes := _posted.declared_routes(scope.get("app", self.app), path, header):
+                return await _reply(routes, send)
             return await self.app(scope, receive, send)
         session.loop = asyncio.get_running_loop()
         try:
             if scope["type"] == "websocket":
                 await self._websocket(session, scope, receive, send)
-            elif _posted.is_posted(session, scope["path"].removeprefix(scope.get("root_path", ""))):
+            elif _posted.is_posted(session, path):
                 await _handle(session, header, receive, send)
             else:
                 await (self._job if session.caller == "job" else self._http)(session, scope, receive, send)
@@ -118,7 +123,7 @@ class FunkMiddleware:
         try:
             await self.app(scope, receive, send_with_changes)
         except FunkError as error:
-            is_routine = isinstance(error, WrongCaller) or session.is_interrupted_by(error)
+            is_routine = isinstance(error, Refused) or session.is_interrupted_by(error)
             if response or not is_routine:
                 raise
             await _reply(_posted.Reply(error.status, error.message.encode()), send)

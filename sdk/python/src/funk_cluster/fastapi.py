@@ -5,34 +5,45 @@ A dependency cannot send the changes itself: its exit code runs after the respon
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Annotated, Any
+from uuid import UUID
 
 from anyio.to_thread import current_default_thread_limiter
 from fastapi import Depends, FastAPI, Request
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
+from pydantic import BeforeValidator
 from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.types import ASGIApp
 
 from . import _entity
 from ._caller import caller_of, check_caller
+from ._calls import CallError
 from ._codec import load
+from ._collections import LogEnded, LogTrimmed
+from ._endpoints import dependants, parameters
+from ._keys import canonical, is_spelling_of
 from ._kind import Kind, by_name
-from ._messages import CallError, look_alikes
+from ._messages import look_alikes
 from ._query import QueryError
-from ._response import session_of
+from ._response import refuse_spelling, session_of
+from ._routes import DECLARATION, Declaration
 from ._session import Session
+from ._typing import V
 from ._wire import FunkError, Steps, T
 from .asgi import FunkMiddleware
 
 __all__ = ["AsyncEntity", "Entity", "FunkMiddleware", "Message", "Value", "install"]
 
+# A path such as `/{id:int}` has converted its parameter already.
+_Key = Annotated[str, BeforeValidator(lambda key: str(key))]
+
 
 def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
     """Gives the requests of `app` their entities, and runs the handlers of `kinds`, outside all middleware, whenever that is added.
 
-    A `CallError` or a `QueryError` that a route does not catch becomes a response with its status.
+    A `CallError`, `QueryError`, `LogEnded` or `LogTrimmed` that a route does not catch becomes a response with its status.
     """
     kinds, build = by_name(kinds).values(), app.build_middleware_stack
 
@@ -44,7 +55,7 @@ def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
         return FunkMiddleware(stack, kinds)
 
     app.build_middleware_stack = build_with_funk  # type: ignore[method-assign]
-    for error in (CallError, QueryError):
+    for error in (CallError, QueryError, LogEnded, LogTrimmed):
         app.exception_handlers.setdefault(error, _respond)
 
 
@@ -54,8 +65,32 @@ async def _respond(connection: HTTPConnection, error: FunkError) -> JSONResponse
     return JSONResponse({"detail": error.message}, error.status)
 
 
+def _spellings(connection: HTTPConnection, key: str) -> Iterator[str]:
+    """The canonical spelling of the key for each parameter that reads it, in the endpoint or in any of its dependencies."""
+    # In newer versions of FastAPI, only this context has the parameters and dependencies that `include_router` adds.
+    route = connection.scope.get("route")
+    context = connection.scope.get("fastapi", {}).get("effective_route_context")
+    if getattr(context, "original_route", None) is route and getattr(context, "dependant", None):
+        route = context
+    readers = [*dependants(route.dependant)] if route and hasattr(route, "dependant") else []
+    declared = {(one.source, one.name) for reader in readers if hasattr(reader.call, DECLARATION) for one in parameters(reader)}
+    # Without a kind nothing names the key, so it is whichever parameter of the path has its text.
+    path = {} if declared else connection.path_params
+    yield from (str(value) for value in path.values() if isinstance(value, int | UUID) and is_spelling_of(key, value))
+    places = declared or {("path", name) for name, value in path.items() if value == key}
+    for reader in readers:
+        for parameter in parameters(reader):
+            if (parameter.source, parameter.name) in places and (declared or parameter.field.annotation not in (float, bool)):
+                yield canonical(parameter, key)
+
+
 async def _session(connection: HTTPConnection) -> AsyncIterator[Session]:
     session, loop = session_of(connection.scope), asyncio.get_running_loop()
+    # Timers, messages and jobs still reach what is stored under another spelling.
+    if session.caller == "client":
+        for spelling in _spellings(connection, session.key):
+            if spelling != session.key:
+                refuse_spelling(connection.scope, session, spelling)
 
     async def run_for_thread(steps: Steps[T]) -> T:
         # The holder of a lock may need a thread again, to validate its response. So one that waits does not count against the pool.
@@ -82,36 +117,38 @@ async def _async_entity(session: Annotated[Session, Depends(_session)]) -> _enti
     return _entity.AsyncEntity(session)
 
 
-Entity = Annotated[_entity.Entity, Depends(_sync_entity)]
+Entity = Annotated[_entity.Entity[V], Depends(_sync_entity)]
 """The request's entity, as a parameter of a `def` handler."""
 
-AsyncEntity = Annotated[_entity.AsyncEntity, Depends(_async_entity)]
+AsyncEntity = Annotated[_entity.AsyncEntity[V], Depends(_async_entity)]
 """The request's entity, as a parameter of an `async def` handler."""
 
 
-def _keyed_entity(kind: Kind, parameter: str, source: Any, sync: bool | None) -> Any:
+def _keyed_entity(kind: Kind, declaration: Declaration, source: Any, sync: bool | None) -> Any:
     async def entity(**found: Any) -> _entity.Entity | _entity.AsyncEntity:
-        session, endpoint = found["funk_session"], found["funk_connection"].scope.get("endpoint")
-        session.bind(kind, found[parameter])
+        scope = found["funk_connection"].scope
+        session = session_of(scope, kind, found[declaration.parameter])
+        endpoint = scope.get("endpoint")
         is_async = inspect.iscoroutinefunction(endpoint) or inspect.isasyncgenfunction(endpoint) if sync is None else not sync
         return (_entity.AsyncEntity if is_async else _entity.Entity)(session)
 
     # As a parameter of the dependency, the key is in the OpenAPI document even if the handler does not take it.
     annotations = {
-        parameter: str if source is None else Annotated[str, source],
+        declaration.parameter: _Key if source is None else Annotated[_Key, source],
         "funk_connection": HTTPConnection,
         "funk_session": Annotated[Session, Depends(_session)],
     }
-    parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=hint) for name, hint in annotations.items()]
-    entity.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    signature = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=hint) for name, hint in annotations.items()]
+    entity.__signature__ = inspect.Signature(signature)  # type: ignore[attr-defined]
+    setattr(entity, DECLARATION, declaration)
     return Depends(entity)
 
 
-def _keyed_value(kind: Kind, parameter: str, source: Any) -> Any:
+def _keyed_value(kind: Kind, declaration: Declaration, source: Any) -> Any:
     if kind.model is None:
         raise ValueError(f"{kind} has no model; give it one, or use keyed_by()")
 
-    async def value(entity: Annotated[_entity.AsyncEntity, _keyed_entity(kind, parameter, source, False)]) -> Any:
+    async def value(entity: Annotated[_entity.AsyncEntity, _keyed_entity(kind, declaration, source, False)]) -> Any:
         return await entity.get(kind.model)
 
     return Depends(value)

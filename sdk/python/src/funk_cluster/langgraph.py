@@ -152,9 +152,11 @@ class FunkSaver(BaseCheckpointSaver[str]):
         await self._session.arun(self._session.end("rollback" if error else "commit"))
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """The checkpoint that `config` names, or else the latest of its thread."""
         return self._run(self._get_tuple(config))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """The checkpoint that `config` names, or else the latest of its thread."""
         return await self._arun(self._get_tuple(config))
 
     def list(
@@ -165,6 +167,7 @@ class FunkSaver(BaseCheckpointSaver[str]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
+        """Yields the matching checkpoints, newest first."""
         for found in self._run(self._find(config, filter, before, limit)):
             if checkpoint := self.get_tuple(found):
                 yield checkpoint
@@ -177,6 +180,7 @@ class FunkSaver(BaseCheckpointSaver[str]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
+        """Yields the matching checkpoints, newest first."""
         for found in await self._arun(self._find(config, filter, before, limit)):
             if checkpoint := await self.aget_tuple(found):
                 yield checkpoint
@@ -184,32 +188,41 @@ class FunkSaver(BaseCheckpointSaver[str]):
     def put(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> RunnableConfig:
+        """Stores a checkpoint, and returns the config that names it."""
         return self._run(self._put(config, checkpoint, metadata, new_versions))
 
     async def aput(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> RunnableConfig:
+        """Stores a checkpoint, and returns the config that names it."""
         return await self._arun(self._put(config, checkpoint, metadata, new_versions))
 
     def put_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
+        """Stores the pending writes of a task."""
         self._run(self._put_writes(config, writes, task_id, task_path))
 
     async def aput_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
+        """Stores the pending writes of a task."""
         await self._arun(self._put_writes(config, writes, task_id, task_path))
 
     def delete_thread(self, thread_id: str) -> None:
+        """Deletes all checkpoints and writes of a thread."""
         self._run(self._delete(str(thread_id)))
 
     async def adelete_thread(self, thread_id: str) -> None:
+        """Deletes all checkpoints and writes of a thread."""
         await self._arun(self._delete(str(thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Deletes the older checkpoints of these threads, or all of them, as `strategy` says."""
         self._run(self._prune_all(thread_ids, strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Deletes the older checkpoints of these threads, or all of them, as `strategy` says."""
         await self._arun(self._prune_all(thread_ids, strategy))
 
     def get_next_version(self, current: str | None, channel: None) -> str:
+        """The version of a channel that follows `current`."""
         # The random part keeps the forks of a thread from overwriting each other's values.
         return f"{int(str(current or 0).partition('.')[0]) + 1:016}.{secrets.token_hex(8)}"
 

@@ -9,6 +9,7 @@ from .testing import Cluster, start
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    """Registers the marker `funk`."""
     config.addinivalue_line("markers", "funk(arguments, nodes=1, cwd=None, env=None): how the fixture `funk` runs `funk dev`")
 
 
@@ -22,4 +23,4 @@ def funk(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         with start(*marker.args, **marker.kwargs) as cluster:
             yield cluster
     else:
-        pytest.fail('say what to run, as in @pytest.mark.funk("--key path:1 -- uvicorn app:app --port {port}")', pytrace=False)
+        pytest.fail('say what to run, as in @pytest.mark.funk("-- uvicorn app:app --port {port}")', pytrace=False)

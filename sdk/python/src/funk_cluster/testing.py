@@ -53,6 +53,7 @@ class Cluster(Client):
         self.url, self.console = url, console
 
     def kill(self, node: str = "all") -> None:
+        """Kills a node and its program, as a crash would."""
         self._control("POST", f"nodes/{node}/kill")
 
     def restart(self, node: str = "all") -> None:
@@ -60,16 +61,22 @@ class Cluster(Client):
         self._control("POST", f"nodes/{node}/restart")
 
     def pause(self, node: str = "all") -> None:
+        """Freezes a node until `resume`."""
         self._control("POST", f"nodes/{node}/pause")
 
     def resume(self, node: str = "all") -> None:
+        """Lets a paused node continue."""
         self._control("POST", f"nodes/{node}/resume")
 
     def status(self) -> Any:
+        """The nodes and the progress of `--chaos`, as the console of `funk dev` reports them."""
         return self._control("GET", "status").json()
 
     def is_chaos_pending(self, rounds: int = 1) -> bool:
-        """Whether `--chaos` has yet to complete so many rounds, each of which kills every node. False without that flag."""
+        """Whether `--chaos` has yet to complete so many rounds, each of which kills every node. False without that flag.
+
+        Every second round also keeps a node down, and freezes one, for longer than connections last.
+        """
         status = self.status()
         return bool(status["chaos"] and status["rounds"] < rounds)
 
@@ -127,7 +134,7 @@ class Cluster(Client):
 def start(
     arguments: str | Sequence[str], *, nodes: int = 1, cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None
 ) -> Iterator[Cluster]:
-    """Runs `funk dev ARGUMENTS` on free ports and temporary data: `start("--key path:1 -- uvicorn app:app --port {port}")`."""
+    """Runs `funk dev ARGUMENTS` on free ports and temporary data: `start("-- uvicorn app:app --port {port}")`."""
     with ExitStack() as cleanup:
         data = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="funk-"))
         command = [program(), "dev", "--json", "--nodes", str(nodes), "--http", "127.0.0.1:0", "--data-dir", data]

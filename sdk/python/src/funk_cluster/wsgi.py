@@ -7,17 +7,18 @@ from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from . import _posted, _running, _wire
-from ._caller import WrongCaller
+from ._caller import Refused
 from ._entity import Entity
 from ._kind import Kind, by_name
-from ._response import SESSION, Response, session_of, writes_head
+from ._response import SESSION, Response, current_request, session_of, writes_head
 from ._session import Session
 from ._tasks import Shutdown, spawn, until_stopped
+from ._typing import V
 
 __all__ = ["FunkMiddleware", "entity"]
 
 
-def entity(environ: Mapping[str, Any], kind: Kind | None = None, key: object = None) -> Entity:
+def entity(environ: Mapping[str, Any], kind: Kind[V] | None = None, key: object = None) -> Entity[V]:
     """The entity of a request: pass `request.environ` in Flask, and `request.META` in Django. Fails if it has another kind or key."""
     return Entity(session_of(environ, kind, key))
 
@@ -41,11 +42,14 @@ class FunkMiddleware:
 
         session = environ[SESSION] = Session.of_request(header, environ.get("REQUEST_METHOD", ""), self._kinds)
         _running.begin_request(session, header)
-        if session and _posted.is_posted(session, environ.get("PATH_INFO", "")):
-            reply = spawn(_handle(session, header, _read_body(environ))).result()
-            start_response(f"{reply.status} {responses.get(reply.status, 'Error')}", reply.headers)
-            return [reply.body]
-        return self._respond(session, environ, start_response) if session else self.app(environ, start_response)
+        current_request.set(environ)
+        path = environ.get("PATH_INFO", "")
+        if session is None:
+            routes = _posted.declared_routes(self.app, path, header)
+            return _reply(routes, start_response) if routes else self.app(environ, start_response)
+        if _posted.is_posted(session, path):
+            return _reply(spawn(_handle(session, header, _read_body(environ))).result(), start_response)
+        return self._respond(session, environ, start_response)
 
     def _respond(self, session: Session, environ: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
         heads: list[tuple[str, list[tuple[str, str]]]] = []
@@ -67,10 +71,9 @@ class FunkMiddleware:
             chunks = iter(body)
             first = b"".join(chunks) if is_whole else next(chunks, b"")
             first = b"".join([*written, first])
-            # Flask and Django have turned the exception into a 500.
-            if isinstance(session.failure, WrongCaller):
-                start_response("403 Forbidden", [("content-type", "text/plain")])
-                yield session.failure.message.encode()
+            # The framework has turned the exception into a 500, or into a page without its text.
+            if isinstance(session.failure, Refused):
+                yield from _reply(_posted.Reply(session.failure.status, session.failure.message.encode()), start_response)
                 return
             status, headers = heads[-1]
             response = Response(session, int(status[:3]), headers, writes_head(start_response))
@@ -83,6 +86,11 @@ class FunkMiddleware:
             if response.ends_with(b"", True):
                 session.run(session.end_stream())
         session.check_stale()
+
+
+def _reply(reply: _posted.Reply, start_response: StartResponse) -> list[bytes]:
+    start_response(f"{reply.status} {responses.get(reply.status, 'Error')}", reply.headers)
+    return [reply.body]
 
 
 def _read_body(environ: WSGIEnvironment) -> bytes:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import payments
 import processes
 from funk_cluster import AsyncEntity, Entity, FunkError, Kind, message
 from funk_cluster._tasks import Shutdown
@@ -61,7 +62,7 @@ carts = Kind("cart", Cart, version=2, migrate=from_v1)
 stock = Kind("stock", int)
 notes = Kind("note")
 unregistered = Kind("unregistered")
-KINDS = [carts, stock, notes, *processes.KINDS]
+KINDS = [carts, stock, notes, *payments.KINDS, *processes.KINDS]
 
 
 @unregistered.on(Note)

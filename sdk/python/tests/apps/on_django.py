@@ -2,12 +2,13 @@ from typing import Any
 
 import actions
 import kinds
+import payments
 import processes
 import table
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse, StreamingHttpResponse
-from django.urls import path
-from funk_cluster import QueryError
+from django.urls import include, path
+from funk_cluster import Entity, QueryError
 from funk_cluster.wsgi import FunkMiddleware, entity
 
 
@@ -26,13 +27,18 @@ def find(request: HttpRequest) -> HttpResponseBase:
     return JsonResponse(page.keys(), safe=False)
 
 
+@payments.wallets.view("id", state="inline")
+def deposit(wallet: Entity[int], request: HttpRequest, id: int) -> HttpResponseBase:
+    return JsonResponse(payments.deposit(wallet), safe=False)
+
+
 table.configure_django(
     # Only the routes of `actions` are exempt. A timer on a route of its own would get 301.
     MIDDLEWARE=["django.middleware.security.SecurityMiddleware"],
     SECURE_SSL_REDIRECT=True,
     SECURE_REDIRECT_EXEMPT=["^(url|inline)/"],
 )
-table.urlpatterns.extend([path("<route>/<key>/<name>", act), path("tickets", find)])
+table.urlpatterns.extend([path("<route>/<key>/<name>", act), path("tickets", find), path("wallets/", include([path("<int:id>", deposit)]))])
 site = FunkMiddleware(get_wsgi_application(), kinds.KINDS)
 
 

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 import actions
 import kinds
+import payments
 import processes
 import table
 from actions import Counter
@@ -45,6 +46,16 @@ async def only_https(request: Request, call_next: Any) -> Any:
 @shop.post("/carts/{id}/reserve")
 async def reserve(cart: Annotated[AsyncEntity, kinds.carts.keyed_by("id")], name: str = "") -> None:
     await cart.call(kinds.stock, cart.key, kinds.Reserve(name))
+
+
+@shop.post("/wallets/{id}")
+def deposit(wallet: Annotated[Entity[int], payments.wallets.keyed_by("id", state="inline")], id: int) -> list[int]:
+    return payments.deposit(wallet)
+
+
+@shop.post("/bills/{id}")
+async def settle(bill: Annotated[AsyncEntity, payments.bills.keyed_by("id")]) -> None:
+    await payments.pay_twice_and_fail_once(bill)
 
 
 @shop.post("/{route}/{id}/{action}")

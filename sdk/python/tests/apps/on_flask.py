@@ -1,8 +1,9 @@
 import actions
 import kinds
+import payments
 import processes
 from flask import Flask, Response, request
-from funk_cluster import QueryError
+from funk_cluster import Entity, QueryError
 from funk_cluster.wsgi import FunkMiddleware, entity
 
 flask = Flask(__name__)
@@ -17,6 +18,12 @@ def pass_on(error: QueryError) -> tuple[str, int]:
 @flask.get("/tickets")
 def find() -> list[str]:
     return processes.by_price.find_sync(prefix=(request.args["owner"],), cursor=request.args.get("cursor")).keys()
+
+
+@flask.post("/wallets/<int:id>")
+@payments.wallets.view("id", state="inline")
+def deposit(wallet: Entity[int], id: int) -> list[int]:
+    return payments.deposit(wallet)
 
 
 @flask.route("/<route>/<key>/<name>", methods=["GET", "POST"])

@@ -1,0 +1,69 @@
+"""Calls of other entities: through which URL, with which idempotency key, and when they are retried."""
+
+import random
+import time
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import httpx2
+
+from . import _running
+from ._wire import FunkError, Pause, Steps, exchange, is_expired, query
+
+if TYPE_CHECKING:
+    from ._session import Session
+
+RETRIED_STATUSES = (502, 503, 504)
+# In seconds. Less than the default --lock-timeout, because the caller may hold a lock.
+CALL_RETRY_TIMEOUT = 20
+MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
+
+
+class CallError(FunkError):
+    """A call has failed. If `is_handled`, its handler has raised this status. Otherwise, after 502, 503 or 504, it may have taken effect."""
+
+
+class OutgoingCall:
+    def __init__(self, kind: str, key: str, body: bytes, idempotency_key: str | None) -> None:
+        self._path = "/call" + query({"key": key, "kind": kind})
+        self._body = body
+        self._has_own_key = bool(idempotency_key)
+        self._headers = {"idempotency-key": idempotency_key or str(uuid.uuid4()), **_running.trace_headers()}
+        self._may_have_run = False
+
+    def send(self, caller: "Session | None") -> Steps[bytes]:
+        """Without a `caller` the call is that of the running handler or transaction, so that the proxy can find a cycle."""
+        session = caller or _running.innermost()
+        if session and not self._has_own_key and (cause := _cause(session)):
+            # Only the handler's own URL derives the key. Through another, the call would take effect again when the handler runs again.
+            try:
+                return (yield from self._retry(session.own_url, cause))
+            except CallError as error:
+                if self._may_have_run or not (is_expired(error) and session.has_completed):
+                    raise
+        return (yield from self._retry(caller.url_for_others) if caller else _running.from_here(self._retry))
+
+    def _retry(self, url: Callable[[], str], cause: dict[str, str] | None = None) -> Steps[bytes]:
+        """`url` returns a state URL or the secret one, which a restart of the proxy replaces."""
+        deadline = time.monotonic() + CALL_RETRY_TIMEOUT
+        backoff = MIN_BACKOFF
+        while True:
+            try:
+                request = httpx2.Request("POST", url() + self._path, content=self._body, headers=self._headers | (cause or {}))
+                return (yield from exchange(request)).content
+            except FunkError as error:
+                if error.is_handled or error.status not in RETRIED_STATUSES or time.monotonic() >= deadline:
+                    raise CallError(error.status, error.message, is_handled=error.is_handled) from error
+            self._may_have_run = True
+            backoff = min(2 * backoff, MAX_BACKOFF)
+            yield Pause(random.uniform(backoff / 2, backoff))
+
+
+def _cause(session: "Session") -> dict[str, str] | None:
+    """The headers that make the proxy derive the idempotency key, if something identifies the running work when it runs again."""
+    if session.has_completed:
+        return None
+    if session.caller == "job" and (step := _running.step_id.get()):
+        return {"funk-derive": "true", "funk-step": step}
+    return {"funk-derive": "true"} if session.has_cause else None

@@ -1,0 +1,48 @@
+"""Converts between the SDK's errors and those of Starlette, Flask and Django. It uses only the modules that the program has loaded."""
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic_core import to_json
+
+from ._caller import Refused
+from ._wire import FunkError
+
+DJANGO_STATUSES = {
+    "django.http.Http404": 404,
+    "django.core.exceptions.PermissionDenied": 403,
+    "django.core.exceptions.BadRequest": 400,
+    "django.core.exceptions.SuspiciousOperation": 400,
+}
+
+
+def _loaded(name: str) -> Any:
+    """The class of this name, or else an empty tuple, of which nothing is an instance."""
+    module, _, attribute = name.rpartition(".")
+    return getattr(sys.modules.get(module), attribute, ())
+
+
+def with_status(error: Any) -> FunkError | None:
+    """The status and the text of an exception, if it has a status."""
+    if isinstance(error, FunkError):
+        return error
+    if isinstance(error, (_loaded("starlette.exceptions.HTTPException"), _loaded("rest_framework.exceptions.APIException"))):
+        return FunkError(error.status_code, error.detail if isinstance(error.detail, str) else to_json(error.detail, fallback=str).decode())
+    if isinstance(error, _loaded("werkzeug.exceptions.HTTPException")):
+        return FunkError(error.code or error.get_response().status_code, str(error.description or error.name))
+    for name, status in DJANGO_STATUSES.items():
+        if isinstance(error, _loaded(name)):
+            return FunkError(status, str(error) or type(error).__name__)
+    return None
+
+
+def not_found(request: Mapping[str, Any], text: str) -> Any:
+    """The exception that the request's framework turns into 404. Any other would be logged as a crash."""
+    if "werkzeug.request" in request:
+        return _loaded("werkzeug.exceptions.NotFound")(text)
+    if "starlette.exception_handlers" in request:
+        return _loaded("starlette.exceptions.HTTPException")(404, text)
+    if http404 := _loaded("django.http.Http404"):
+        return http404(text)
+    return Refused(404, text)

@@ -1,0 +1,51 @@
+"""Which exceptions reject a message for good, and what its sender is told."""
+
+import traceback
+from dataclasses import dataclass
+from typing import Any
+
+from ._frameworks import with_status
+from ._messages import Envelope
+from ._wire import FunkError, body_of, unescape
+
+# The type of the message with which the proxy tells the sender.
+NOTICE = "funk.rejected"
+# These ask for a retry.
+TRANSIENT_STATUSES = (408, 425, 429)
+
+
+@dataclass(frozen=True)
+class Rejection:
+    """The `kind` and `key` of the entity that has rejected a message, and the `status` and `reason` that its handler has raised."""
+
+    kind: str
+    key: str
+    status: int
+    reason: str
+
+
+class Rejected(FunkError):
+    """The handler of a message has rejected it."""
+
+
+def own_error(error: Exception) -> FunkError | None:
+    """The status that the program has raised, here or in a handler that it has called. None for the errors of the SDK and the proxy."""
+    if isinstance(error, ExceptionGroup):
+        members = [own_error(member) for member in error.exceptions]
+        return members[0] if all(members) else None
+    if isinstance(error, FunkError) and not error.is_handled:
+        # The program and the SDK raise the same class.
+        packages = [frame.f_globals.get("__package__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+        if packages[-1:] == [__package__]:
+            return None
+    return with_status(error)
+
+
+def is_final(status: int) -> bool:
+    return 400 <= status < 500 and status not in TRANSIENT_STATUSES
+
+
+def open_notice(notice: Envelope) -> tuple[Envelope, Rejection]:
+    """The rejected message, and its rejection."""
+    data = notice.open(Any)
+    return Envelope(body_of(data)), Rejection(data["kind"], unescape(data["key"]), data["status"], data["reason"])

@@ -1,0 +1,48 @@
+"""The SDK's own HTTP client, against a server that sends given bytes and closes."""
+
+import asyncio
+
+import httpx2
+import pytest
+from funk_cluster import FunkError, _wire
+
+SIZED = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nabcd"
+CHUNKED = b"HTTP/1.1 202 Accepted\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n3\r\nbcd\r\n0\r\n\r\n"
+
+
+async def fetch_twice(response: bytes, key: str = "a") -> list[bytes]:
+    closed: asyncio.Queue[None] = asyncio.Queue()
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        for byte in response:
+            writer.write(bytes([byte]))
+            await asyncio.sleep(0)
+        writer.close()
+        await writer.wait_closed()
+        closed.put_nowait(None)
+
+    bodies = []
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        request = httpx2.Request("GET", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", headers={"idempotency-key": key})
+        for _ in range(2):
+            bodies.append((await _wire.arun(_wire.exchange(request))).content)
+            await closed.get()
+    return bodies
+
+
+@pytest.mark.parametrize("response", [SIZED, CHUNKED])
+def test_a_response_is_read_in_pieces_and_a_closed_connection_is_replaced(response: bytes) -> None:
+    assert asyncio.run(fetch_twice(response)) == [b"abcd"] * 2
+
+
+@pytest.mark.parametrize("response", [SIZED, CHUNKED])
+def test_a_response_that_is_cut_anywhere_has_an_unknown_outcome(response: bytes) -> None:
+    for length in range(len(response)):
+        with pytest.raises(FunkError, match=r"\(502\)"):
+            asyncio.run(fetch_twice(response[:length]))
+
+
+def test_a_line_break_in_an_idempotency_key_is_rejected() -> None:
+    with pytest.raises(ValueError, match="line break"):
+        asyncio.run(fetch_twice(SIZED, "a\r\nb: c"))

@@ -1,0 +1,154 @@
+"""Readers of logs, and transactions that queue for one entity."""
+
+import asyncio
+import resource
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _wire, transaction
+from funk_cluster.testing import Cluster, start
+from websockets.asyncio.client import connect
+
+
+def post(key: str, *texts: str, keep: int = 100) -> Log[str]:
+    with transaction(key) as room:
+        posts = room.log("posts", str)
+        for text in texts:
+            posts.append(text)
+        posts.keep_last(keep)
+    return posts
+
+
+@pytest.mark.usefixtures("outside")
+def test_no_reader_gets_the_entries_of_the_next_entity_with_its_key(key: str) -> None:
+    post(key, "ours")
+    posts = post(key)
+    reading = posts.tail()
+    first = next(reading)
+    with transaction(key) as room:
+        room.delete()
+    post(key, "theirs", "theirs")
+    for read in (lambda: next(reading), lambda: next(posts.tail()), lambda: posts.wait(), lambda: posts.wait(first.id)):
+        with pytest.raises(LogEnded):
+            read()
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_reader_of_the_entity_that_it_has_created_ends_with_that_entity(key: str) -> None:
+    posts = post(key, "ours")
+    with transaction(key) as room:
+        room.delete()
+    post(key, "theirs")
+    with pytest.raises(LogEnded):
+        next(posts.tail())
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_waiting_reader_ends_when_its_entity_expires(key: str) -> None:
+    async def read() -> None:
+        async with transaction(key) as room:
+            posts = room.log("posts", str)
+        async for _ in posts.tail():
+            async with transaction(key) as room:
+                room.set_expiry(after=0.05)
+
+    post(key, "ours")
+    with pytest.raises(LogEnded):
+        asyncio.run(read())
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_gap_is_raised_or_reported_before_the_next_entry(key: str) -> None:
+    posts = post(key, "a")
+    [first] = posts.wait()
+    post(key, "b", "c", keep=1)
+    with pytest.raises(LogTrimmed):
+        posts.wait(first.id)
+    with pytest.raises(LogTrimmed):
+        next(posts.tail(first.id))
+    seen: list[str] = []
+    seen.append(next(posts.tail(first.id, on_gap=lambda: seen.append("gap"))).value)
+
+    async def report() -> None:
+        seen.append("gap")
+
+    async def read() -> None:
+        async with transaction(key) as room:
+            seen.extend(entry.value for entry in await room.log("posts", str).wait(first.id, on_gap=report))
+
+    asyncio.run(read())
+    assert seen == ["gap", "c"] * 2
+
+
+@pytest.fixture
+def paths() -> Iterator[list[str]]:
+    """The last segment of each request that the test's tasks send to the proxy."""
+    sent: list[str] = []
+    perform = _wire._aperform
+
+    async def record(step: _wire.Step) -> object:
+        if isinstance(step, _wire.Exchange):
+            sent.append(step.request.url.path.rpartition("/")[2])
+        return await perform(step)
+
+    with patch.object(_wire, "_aperform", record):
+        yield sent
+
+
+@pytest.mark.usefixtures("outside")
+def test_queued_saves_take_one_request_each_and_fail_alone(key: str, paths: list[str]) -> None:
+    async def save(number: int) -> None:
+        async with transaction(key) as room:
+            room.log("saves", int).append(number)
+            for item in "abc" * (number == 5):
+                room.map("too-large", bytes).put(item, bytes(400_000))
+
+    async def save_all() -> list[BaseException | None]:
+        return await asyncio.gather(*map(save, range(30)), return_exceptions=True)
+
+    errors = {number: error.status for number, error in enumerate(asyncio.run(save_all())) if isinstance(error, FunkError)}
+    assert errors == {5: 413}
+    assert paths.count("submit") == 29 and len(paths) < 36
+    with transaction(key) as room:
+        assert [entry.value for entry in room.log("saves", int).read()] == [*range(5), *range(6, 30)]
+
+
+@pytest.mark.parametrize("pipelined", [False, True])
+@pytest.mark.usefixtures("outside")
+def test_queued_updates_lose_nothing_when_one_is_cancelled(key: str, pipelined: bool) -> None:
+    tasks: list[asyncio.Task[None]] = []
+
+    async def add(number: int) -> None:
+        async with transaction(key, pipelined=pipelined) as counter:
+            counter.set(await counter.get(int) + 1)
+            if number == 3:
+                # By then this transaction has asked the proxy to begin the next.
+                asyncio.get_running_loop().call_soon(tasks[4].cancel)
+
+    async def add_all() -> None:
+        tasks.extend(asyncio.create_task(add(number)) for number in range(10))
+        await asyncio.wait(tasks)
+
+    asyncio.run(add_all())
+    with transaction(key) as counter:
+        assert counter.get(int) == 9
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["handler", "transaction"])
+def test_a_graceful_restart_stores_the_saves_of_3000_sockets(how: str) -> None:
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+
+    async def restart_full_room(funk: Cluster) -> None:
+        url = f"ws{funk.url[4:]}/rooms/a/{how}"
+        sockets = [await connect(f"{url}/{user}", proxy=None, compression=None, ping_interval=None, open_timeout=60) for user in range(3000)]
+        await asyncio.to_thread(funk.restart, funk.get("/rooms/a").headers["funk-owner"])
+        await asyncio.gather(*(socket.close() for socket in sockets))
+
+    command = "--shards 4 --hang-timeout 60 --failover 5 -- uvicorn saves:app --port {port} --log-level warning"
+    with start(command, nodes=3, cwd=Path(__file__).parent / "apps") as funk:
+        asyncio.run(restart_full_room(funk))
+        assert funk.get("/rooms/a").json() == 3000
