@@ -5,6 +5,10 @@ funk::declare_mutants! {
     HeldStreamFlows = "held-stream-flows",
     /// A stream that is held keeps its guard when the shard is closed (rule S6a).
     HeldStreamKeepsShard = "held-stream-keeps-shard",
+    /// A forwarded stream stays open after a takeover (rule C7a).
+    StreamOutlivesOwner = "stream-outlives-owner",
+    /// A forwarded stream ends after a takeover although its owner's data still arrives (rule C7a).
+    TakeoverDropsData = "takeover-drops-data",
     /// Requests that a later one has overtaken stay in the backlog (rule Q1).
     OvertakenRequestsCount = "overtaken-requests-count",
     /// The window does not grow with time (rule Q2).

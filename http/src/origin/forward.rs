@@ -9,7 +9,7 @@ use funk::transport::Stream;
 use funk::{Answer, CallError, Cluster, Metadata, NodeId};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderName, Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -23,7 +23,7 @@ use crate::origin::exchange::Exchange;
 use crate::origin::expiry::Expiry;
 use crate::origin::lasting::rejection;
 use crate::owner::application::{Lent, take};
-use crate::streams::Protocol;
+use crate::streams::{Protocol, Takeover, is_event_source};
 use crate::wire::head::{
     Accepts, RequestContent, ResponseContent, read_response, write_request, write_resume,
 };
@@ -79,6 +79,7 @@ struct Forward<'a> {
     upgraded: Option<Task<hyper::Result<Response<Incoming>>>>,
     /// An owner may be handling the request.
     is_in_flight: bool,
+    is_event_source: bool,
 }
 
 /// An owner's response, decoded.
@@ -121,6 +122,7 @@ pub(crate) async fn forward(
         tunnels: Vec::new(),
         upgraded: None,
         is_in_flight: false,
+        is_event_source: is_event_source(head),
     };
     let id = forward.exchange.id;
     // Buffered bodies count against the limit until their requests complete.
@@ -171,6 +173,11 @@ pub(crate) async fn forward(
         let is_late = left <= forward.expiry.timeout / ENDS_EARLY;
         match attempt {
             Ok(reply) if reply.content == ResponseContent::Declined && !is_late => {
+                if outer.is_some() {
+                    forward
+                        .await_next_owner(&reply.answer.owner, left / 2)
+                        .await;
+                }
                 environment.sleep(backoff).await;
                 backoff = RETRY_INTERVAL.min(backoff * 2);
             }
@@ -211,6 +218,17 @@ impl Forward<'_> {
     fn owner(&self) -> Option<NodeId> {
         let shard = self.cluster.shard_of(&self.key)?;
         Some(self.cluster.shard_map().owner(shard)?.node.clone())
+    }
+
+    /// Thousands of sockets may reconnect while their owner still saves, and their attempts would slow that down.
+    async fn await_next_owner(&mut self, former: &NodeId, timeout: Duration) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(200);
+        const MAX_WAIT: Duration = Duration::from_secs(4);
+        let environment = self.cluster.environment();
+        let until = environment.now() + timeout.min(MAX_WAIT);
+        while environment.now() + POLL_INTERVAL < until && self.owner().as_ref() == Some(former) {
+            environment.sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Sends the request, and resumes it for as long as its owner suspends it.
@@ -320,7 +338,7 @@ impl Forward<'_> {
         outer: Option<OnUpgrade>,
     ) -> Result<Response<Body>, Failure> {
         let environment = self.cluster.environment();
-        let left = self.expiry.left();
+        let (left, streams) = (self.expiry.left(), &self.shared.streams);
         let lost = |what: &str| Failure::Lost(format!("{} has {what}", answer.owner));
         match content {
             ResponseContent::Buffered | ResponseContent::Declined => {}
@@ -329,36 +347,36 @@ impl Forward<'_> {
             }
             ResponseContent::Lost => return Err(lost("answered, but cannot reach this node")),
             ResponseContent::Streamed(tunnel) => {
-                let fetched = environment
-                    .timeout(left, Box::pin(self.fetch(tunnel)))
-                    .await;
-                let body = fetched.flatten();
+                let mut takeover = Takeover::of(&answer, self.cluster);
+                let fetch = Box::pin(takeover.limit(self.fetch(tunnel)));
+                let body = environment.timeout(left, fetch).await.flatten().flatten();
                 let body =
                     body.ok_or_else(|| lost("answered, but its response was interrupted"))?;
                 response = response.map(|_| body);
+                response = streams.forward_response(response, self.is_event_source, takeover);
             }
             ResponseContent::Upgrade => {
                 let upgraded = self.upgraded.take();
                 let upgraded = upgraded.ok_or_else(|| lost("answered without a connection"))?;
-                let upgraded = environment.timeout(left, upgraded).await;
-                let Some(Ok(Ok(mut inner))) = upgraded else {
+                let mut takeover = Takeover::of(&answer, self.cluster);
+                let upgraded = environment.timeout(left, takeover.limit(upgraded)).await;
+                let Some(Ok(Ok(mut inner))) = upgraded.flatten() else {
                     return Err(lost("answered, but its response was interrupted"));
                 };
-                if inner.status() == StatusCode::SWITCHING_PROTOCOLS
-                    && let Some(outer) = outer
-                {
-                    let streams = &self.shared.streams;
-                    let is_websocket = Protocol::of(&inner, false) == Some(Protocol::WebSocket);
-                    let inner = hyper::upgrade::on(&mut inner);
+                if let Some((protocol, outer)) = Protocol::of(&inner, false).zip(outer) {
+                    let tunnel = hyper::upgrade::on(&mut inner);
                     // The owner closes its own when the shard moves.
-                    if is_websocket && streams.is_managed && answer.owner != *self.cluster.node_id()
-                    {
-                        environment.spawn(streams.clone().forward_websocket(outer, inner));
+                    if answer.owner == *self.cluster.node_id() {
+                        environment.spawn(splice(outer, tunnel));
                     } else {
-                        environment.spawn(splice(outer, inner));
+                        let streams = streams.clone();
+                        environment
+                            .spawn(streams.forward_socket(outer, tunnel, protocol, takeover));
                     }
+                    response = inner.map(boxed);
+                } else {
+                    response = streams.forward_response(inner.map(boxed), false, takeover);
                 }
-                response = inner.map(boxed);
             }
         }
         sign(&mut response, &answer.owner, answer.shard, answer.epoch);

@@ -2,12 +2,14 @@
 
 mod alarm;
 pub(crate) mod credit;
-mod forwarded;
+mod forwarded_response;
+mod forwarded_socket;
 mod gate;
 mod guarded_work;
 mod response;
 pub(crate) mod scanner;
 mod socket;
+mod takeover;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,6 +27,7 @@ use alarm::Alarm;
 pub(crate) use gate::Gate;
 pub(crate) use response::{Guarded, is_event_source};
 pub(crate) use socket::{GuardedSocket, Protocol};
+pub(crate) use takeover::Takeover;
 
 /// Bytes of one stream that may be in flight between two nodes, in each direction. This much is buffered for a reader that stalls.
 pub(crate) const WINDOW_BYTES: u32 = 256 << 10;

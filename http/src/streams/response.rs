@@ -27,7 +27,7 @@ pub(super) const CUT: &str = "the shard has moved, or its owner's lease has expi
 /// How long a node that leaves waits for the end of a stream to be sent.
 const DELIVERY_TIME: Duration = Duration::from_millis(250);
 
-type Polled = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
+pub(super) type Polled = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
 /// Whether a request looks like that of an `EventSource`, which reconnects whenever its response ends.
 pub(crate) fn is_event_source(request: &Parts) -> bool {
@@ -40,7 +40,7 @@ pub(crate) fn is_event_source(request: &Parts) -> bool {
 
 /// What a body carries.
 #[derive(Clone, Copy)]
-enum Content {
+pub(super) enum Content {
     /// It has all of the drain to finish.
     Finite,
     Events(Scanner),
@@ -51,7 +51,7 @@ enum Content {
 }
 
 impl Content {
-    fn of(headers: &HeaderMap, reconnects: bool, streams: &Streams) -> Self {
+    pub(super) fn of(headers: &HeaderMap, reconnects: bool, streams: &Streams) -> Self {
         if !streams.is_managed || headers.contains_key(CONTENT_LENGTH) {
             return Self::Finite;
         }
@@ -71,7 +71,7 @@ impl Content {
 
     /// Whether the body can end cleanly here. The only message of a gRPC response may be that of a unary call, whose status is about
     /// to follow. So that counts as a stream only once it has been quiet for a while.
-    fn can_end(&self, environment: &Environment) -> bool {
+    pub(super) fn can_end(&self, environment: &Environment) -> bool {
         match self {
             Self::Finite | Self::AbortedEvents => false,
             Self::Messages(scanner, last_piece) if scanner.frames() < 2 => {
@@ -81,8 +81,13 @@ impl Content {
         }
     }
 
+    /// What marks a clean end before the regular one.
+    pub(super) fn last_frame(&self) -> Option<Frame<Bytes>> {
+        matches!(self, Self::Messages(..)).then(|| Frame::trailers(interrupted(CUT)))
+    }
+
     /// Follows the data. While closing, drops what comes after the next place at which a stream can end.
-    fn pass(&mut self, data: &mut Bytes, is_closing: bool, environment: &Environment) {
+    pub(super) fn pass(&mut self, data: &mut Bytes, is_closing: bool, environment: &Environment) {
         match self {
             Self::Finite | Self::AbortedEvents => {}
             Self::Messages(scanner, last_piece) if scanner.frames() < 2 => {
@@ -157,8 +162,7 @@ impl Guarded {
             Stage::Running(work) => work,
             Stage::Ending(delay) => {
                 ready!(delay.as_mut().poll(cx));
-                let is_grpc = matches!(self.content, Content::Messages(..));
-                return Poll::Ready(is_grpc.then(|| Ok(Frame::trailers(interrupted(CUT)))));
+                return Poll::Ready(self.content.last_frame().map(Ok));
             }
             Stage::Ended => return Poll::Ready(None),
         };

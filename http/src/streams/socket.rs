@@ -1,5 +1,5 @@
 //! The owner's end of a connection that changes its protocol. It holds the shard. If it is a managed WebSocket, both sides get a
-//! close frame when the shard moves, and [likewise](super::forwarded) when the node that forwards it leaves.
+//! close frame when the shard moves, and [likewise](super::forwarded_socket) when the node that forwards it leaves.
 
 use std::io;
 use std::pin::Pin;
@@ -55,7 +55,8 @@ pub(super) struct Connection {
     stream: Option<Stream>,
     streams: Arc<Streams>,
     protocol: Arc<OnceLock<Protocol>>,
-    /// These two advance only if streams are managed.
+    /// Whether the two scanners advance.
+    is_scanned: bool,
     from_client: Scanner,
     to_client: Scanner,
     /// What the application has yet to read of its close frame.
@@ -65,19 +66,21 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// `scanner` is the position at which both directions start.
+    /// `scanner` is the position at which both directions start. Without one, no close frame is sent.
     pub(super) fn new(
         stream: Stream,
         protocol: Arc<OnceLock<Protocol>>,
-        scanner: Scanner,
+        scanner: Option<Scanner>,
         streams: &Arc<Streams>,
     ) -> Self {
+        let start = scanner.unwrap_or_else(Scanner::websocket);
         Self {
             stream: Some(stream),
             streams: streams.clone(),
             protocol,
-            from_client: scanner,
-            to_client: scanner,
+            is_scanned: scanner.is_some(),
+            from_client: start,
+            to_client: start,
             unread_close: CLOSE_TO_APPLICATION,
             is_interrupted: false,
         }
@@ -115,7 +118,7 @@ impl Connection {
         if is_closing {
             let kept = self.from_client.advance_to_boundary(read);
             buffer.set_filled(before + kept);
-        } else if self.streams.is_managed {
+        } else if self.is_scanned {
             self.from_client.advance(read);
         }
         Poll::Ready(Ok(()))
@@ -145,7 +148,7 @@ impl Connection {
             bytes = &bytes[..ahead.advance_to_boundary(bytes)];
         }
         let written = ready!(Pin::new(&mut self.stream().send).poll_write(cx, bytes))?;
-        if self.streams.is_managed {
+        if self.is_scanned {
             self.to_client.advance(&bytes[..written]);
         }
         Poll::Ready(Ok(written))
@@ -218,7 +221,8 @@ impl GuardedSocket {
         shard: Shard,
         streams: &Arc<Streams>,
     ) -> Self {
-        let connection = Connection::new(stream, protocol, Scanner::websocket(), streams);
+        let scanner = streams.is_managed.then(Scanner::websocket);
+        let connection = Connection::new(stream, protocol, scanner, streams);
         Self(GuardedWork::new(connection, None, shard, streams))
     }
 

@@ -20,4 +20,5 @@ mod sockets;
 mod starting;
 mod steady;
 mod stream_limits;
+mod takeovers;
 mod world;

@@ -28,9 +28,9 @@ use tower::ServiceExt;
 
 use crate::world::{Node, World, simulate};
 
-const SECOND: Duration = Duration::from_secs(1);
-const EVENTS: &str = "text/event-stream";
-const GRPC: &str = "application/grpc";
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const EVENTS: &str = "text/event-stream";
+pub(crate) const GRPC: &str = "application/grpc";
 
 /// What the application has received.
 type Received = Arc<Mutex<Vec<String>>>;
@@ -83,7 +83,7 @@ pub(crate) fn open_body() -> (mpsc::UnboundedSender<Frame<Bytes>>, Body) {
 }
 
 /// The first node owns the key.
-async fn start(describe: fn(ShardLayer) -> ShardLayer) -> (World, String, Received) {
+pub(crate) async fn start(describe: fn(ShardLayer) -> ShardLayer) -> (World, String, Received) {
     let received = Received::default();
     let app = Router::new()
         .route("/socket/{key}", any(socket))
@@ -95,7 +95,7 @@ async fn start(describe: fn(ShardLayer) -> ShardLayer) -> (World, String, Receiv
     (world, key, received)
 }
 
-async fn connect(node: &Node, key: &str) -> Socket {
+pub(crate) async fn connect(node: &Node, key: &str) -> Socket {
     let (client, server) = tokio::io::duplex(4_096);
     let app = node.app.clone();
     let service = service_fn(move |request| app.clone().oneshot(request));
@@ -105,7 +105,7 @@ async fn connect(node: &Node, key: &str) -> Socket {
     connected.unwrap().0
 }
 
-async fn close_code(socket: &mut Socket) -> Option<u16> {
+pub(crate) async fn close_code(socket: &mut Socket) -> Option<u16> {
     match socket.next().await {
         Some(Ok(Message::Close(close))) => close.map(|close| close.code.into()),
         _ => None,
@@ -113,18 +113,18 @@ async fn close_code(socket: &mut Socket) -> Option<u16> {
 }
 
 /// A request whose body comes back.
-struct Echoed {
+pub(crate) struct Echoed {
     upload: mpsc::UnboundedSender<Frame<Bytes>>,
     response: Body,
 }
 
 impl Echoed {
-    async fn open(node: &Node, key: &str, kind: &str, first: &'static [u8]) -> Self {
+    pub(crate) async fn open(node: &Node, key: &str, kind: &str, first: &'static [u8]) -> Self {
         let method = if kind == EVENTS { "GET" } else { "POST" };
         Self::open_as((method, kind), node, key, kind, first).await
     }
 
-    async fn open_as(
+    pub(crate) async fn open_as(
         (method, accept): (&str, &str),
         node: &Node,
         key: &str,
@@ -143,17 +143,17 @@ impl Echoed {
         echoed
     }
 
-    fn send(&self, data: &'static [u8]) {
+    pub(crate) fn send(&self, data: &'static [u8]) {
         let _ = self.upload.send(Frame::data(Bytes::from_static(data)));
     }
 
-    async fn next(&mut self) -> Bytes {
+    pub(crate) async fn next(&mut self) -> Bytes {
         let frame = self.response.frame().await.unwrap().unwrap();
         frame.into_data().unwrap()
     }
 
     /// The remaining data and the gRPC status, unless the response fails.
-    async fn rest(&mut self) -> Option<(Bytes, Option<String>)> {
+    pub(crate) async fn rest(&mut self) -> Option<(Bytes, Option<String>)> {
         let rest = (&mut self.response).collect().await.ok()?;
         let status = rest.trailers().map(|trailers| &trailers["grpc-status"]);
         let status = status.map(|status| status.to_str().unwrap().to_owned());
@@ -175,7 +175,7 @@ pub(crate) async fn without_quorum(world: &World, meanwhile: impl Future<Output 
 }
 
 /// Drains the owner, and returns how long that took.
-async fn drain(world: &World) -> Duration {
+pub(crate) async fn drain(world: &World) -> Duration {
     let (began, owner) = (Instant::now(), world.nodes[0].cluster.node_id());
     world.nodes[1].cluster.drain(owner).await.unwrap();
     began.elapsed()

@@ -63,7 +63,7 @@ fn websockets_get_1012_when_their_owner_stalls_for_too_long_or_leaves() {
     let mut world = World::start::<3>("proxy-streams");
     let of_stalled = path_of(&world, "n2");
 
-    let sockets = connect_both(&world, 1, &of_stalled);
+    let [forwarded, direct] = connect_both(&world, 1, &of_stalled);
     world.nodes[1].signal("STOP");
     // This waits for the next owner.
     let mut request = post(&of_stalled, "text/plain", "");
@@ -72,8 +72,10 @@ fn websockets_get_1012_when_their_owner_stalls_for_too_long_or_leaves() {
         world.ask(&world.http[0], request).headers()["funk-owner"],
         "n2"
     );
+    // Rule C7a: this one does not wait for its owner.
+    assert_eq!(close_code(&world, forwarded), 1012);
     world.nodes[1].signal("CONT");
-    assert_eq!(sockets.map(|socket| close_code(&world, socket)), [1012; 2]);
+    assert_eq!(close_code(&world, direct), 1012);
     let warning = ["WARN", "lease expired", "connections=2", "--failover"];
     world.nodes[1].logs(&warning);
     assert_eq!(world.nodes[1].log().matches("were cut").count(), 1);
