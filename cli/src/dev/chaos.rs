@@ -20,6 +20,8 @@ const DELAY_MS: Range<u64> = 400..1_000;
 /// How long a node stays down: mostly long enough for a failover.
 const KILL_MS: Range<u64> = 200..1_200;
 const PAUSE_MS: Range<u64> = 1_000..2_000;
+/// A long kill or pause: beyond QUIC's idle timeout, so that the other nodes lose their connections to the node.
+const OUTAGE_MS: Range<u64> = 12_000..14_000;
 
 #[derive(PartialEq, Debug)]
 struct Fault {
@@ -33,6 +35,7 @@ struct Fault {
 struct Schedule {
     rng: ChaCha8Rng,
     nodes: usize,
+    rounds: u64,
 }
 
 impl Schedule {
@@ -40,10 +43,12 @@ impl Schedule {
         Self {
             rng: ChaCha8Rng::seed_from_u64(seed),
             nodes,
+            rounds: 0,
         }
     }
 
     /// Begins with a kill of every node, so that nothing in memory survives, whichever node has it.
+    /// In every second round the first kill and the pause are long.
     fn round(&mut self) -> Vec<Fault> {
         let rng = &mut self.rng;
         let mut kills: Vec<_> = (0..self.nodes).map(|node| (node, Action::Kill)).collect();
@@ -61,7 +66,17 @@ impl Schedule {
                 Action::Restart | Action::Resume => None,
             },
         };
-        kills.into_iter().chain(others).map(fault).collect()
+        let mut round: Vec<_> = kills.into_iter().chain(others).map(fault).collect();
+        self.rounds += 1;
+        for (at, fault) in round.iter_mut().enumerate() {
+            if self.rounds.is_multiple_of(2)
+                && (at == 0 || fault.action == Action::Pause)
+                && let Some((_, after_ms)) = &mut fault.repair
+            {
+                *after_ms = rng.random_range(OUTAGE_MS);
+            }
+        }
+        round
     }
 }
 
@@ -113,6 +128,23 @@ async fn all_serve(fleet: &Fleet) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_second_round_has_a_kill_and_a_pause_beyond_the_idle_timeout() {
+        let idle_timeout = funk_quic::QuicConfig::default().idle_timeout;
+        let is_long = |fault: &Fault| {
+            fault
+                .repair
+                .is_some_and(|(_, ms)| Duration::from_millis(ms) > idle_timeout)
+        };
+        for seed in 0..50 {
+            let mut schedule = Schedule::new(seed, 3);
+            for expected in [&[][..], &[Action::Kill, Action::Pause]].repeat(2) {
+                let long = schedule.round().into_iter().filter(is_long);
+                assert_eq!(Vec::from_iter(long.map(|fault| fault.action)), expected);
+            }
+        }
+    }
 
     #[test]
     fn a_seed_determines_rounds_that_begin_with_a_kill_of_every_node() {
