@@ -83,6 +83,10 @@ enum Command {
     /// Run one node of a cluster beside an HTTP program in any language, which handles the requests for the node's shards
     #[command(after_help = proxy::EXAMPLES)]
     Proxy(Box<proxy::ProxyArgs>),
+    /// Write the routes that your program declares, for `funk proxy --routes-file`
+    #[cfg(unix)]
+    #[command(after_help = dev::routes::EXAMPLES)]
+    Routes(dev::routes::RoutesArgs),
     /// Read or increment counters on a running cluster, once or as a load test
     Call(call::CallArgs),
     /// Show the state of a running node, and of the cluster as that node sees it
@@ -168,6 +172,10 @@ fn main() -> ExitCode {
         Command::Dev(arguments) => finish("dev", runtime.block_on(dev::run(*arguments))),
         Command::Node(arguments) => finish("node", runtime.block_on(node::run(*arguments))),
         Command::Proxy(arguments) => finish("proxy", runtime.block_on(proxy::run(*arguments))),
+        #[cfg(unix)]
+        Command::Routes(arguments) => {
+            finish("routes", runtime.block_on(dev::routes::run(arguments)))
+        }
         Command::Call(arguments) => finish("call", runtime.block_on(call::run(arguments))),
         Command::Status(arguments) => finish("status", runtime.block_on(status::run(arguments))),
         Command::Ctl(arguments) => finish("ctl", runtime.block_on(ctl::run(arguments))),

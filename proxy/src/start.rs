@@ -159,7 +159,8 @@ impl Proxy {
             .overload
             .limiter(cluster, self.upstream.clone(), self.deadline);
         self.state.share(limiter.as_ref());
-        health::monitor(cluster, self.upstream, self.health, self.deadline);
+        let routes = self.routing.complete();
+        health::monitor(cluster, self.upstream, self.health, self.deadline, routes);
         let layer = ShardLayer::new(cluster.clone(), no_key)
             .try_next_owner()
             .hold_requests(Holding::Always)

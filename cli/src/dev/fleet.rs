@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::node::{HINT_AFTER, Launch, Node, State};
+use super::node::{Launch, Node, State};
+use super::program::HINT_AFTER;
 use super::report::Report;
 use crate::output::errln;
 
@@ -162,7 +163,7 @@ impl Fleet {
                 }
             }
             let Some(obstacle) = obstacle else { break };
-            if begun.elapsed() > SETTLE_TIMEOUT.max(self.launch.start_timeout) {
+            if begun.elapsed() > SETTLE_TIMEOUT.max(self.launch.program.start_timeout) {
                 return Err(format!(
                     "timed out waiting for {obstacle}. Set FUNK_LOG=info to see the proxies' logs"
                 ));

@@ -8,7 +8,9 @@ mod fleet;
 mod node;
 mod options;
 mod process;
+mod program;
 mod report;
+pub(crate) mod routes;
 
 use std::ffi::OsStr;
 use std::future::pending;
@@ -120,8 +122,7 @@ async fn prepare(arguments: &DevArgs) -> Result<(Arc<Fleet>, String), Failure> {
         used: Notify::new(),
         launch: Launch {
             funk: std::env::current_exe().map_err(Failure::error)?,
-            command: arguments.command.clone(),
-            start_timeout: arguments.start_timeout,
+            program: arguments.program.clone(),
             settings,
             dir,
         },

@@ -1,14 +1,13 @@
 //! One node: a copy of the program, its proxy, and their ports.
 
-use std::ffi::OsString;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use funk::NodeStatus;
@@ -20,8 +19,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::data_dir::DataDir;
-use super::options::Shared;
+use super::options::{Declaration, Shared};
 use super::process::Process;
+use super::program::{PROGRAM_GRACE, Program};
 use super::report::log_prefix;
 use super::{POLL_INTERVAL, lock};
 use crate::output::errln;
@@ -30,11 +30,6 @@ use crate::output::errln;
 const PORTS: Range<u16> = 10_100..12_000;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const PROXY_START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a program may take to exit after SIGTERM. Its proxy has left by then.
-const PROGRAM_GRACE: Duration = Duration::from_secs(2);
-/// A start that takes longer than this is explained.
-pub(super) const HINT_AFTER: Duration = Duration::from_secs(5);
-const PORT_HINT: &str = "It must stay in the foreground, and listen on 127.0.0.1 at the port in the variable PORT, or in an argument {port}";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
@@ -60,8 +55,7 @@ impl State {
 /// What every node is started with.
 pub(super) struct Launch {
     pub(super) funk: PathBuf,
-    pub(super) command: Vec<OsString>,
-    pub(super) start_timeout: Duration,
+    pub(super) program: Program,
     pub(super) settings: Shared,
     pub(super) dir: DataDir,
 }
@@ -126,7 +120,8 @@ impl Node {
         self.state.send_replace(State::Starting);
         let started = async {
             self.start_proxy(launch, join).await?;
-            self.start_program(launch).await
+            self.start_program(launch).await?;
+            self.declare_routes(launch).await
         };
         let result = started.await;
         if result.is_err() {
@@ -138,6 +133,22 @@ impl Node {
     pub(super) fn state_url_file(&self, launch: &Launch) -> Option<PathBuf> {
         let file = launch.dir.path.join(format!("{}.state-url", self.name));
         launch.settings.has_state.then_some(file)
+    }
+
+    fn routes_file(&self, launch: &Launch) -> PathBuf {
+        launch.dir.path.join(format!("{}.routes", self.name))
+    }
+
+    /// Passes the program's routes to the proxy, which is waiting for them.
+    async fn declare_routes(&self, launch: &Launch) -> Result<(), String> {
+        let routes = match launch.settings.declaration {
+            Declaration::Required => launch.program.routes(self.upstream).await?,
+            Declaration::Optional => launch.program.optional_routes(self.upstream).await,
+            Declaration::Unused => return Ok(()),
+        };
+        let file = self.routes_file(launch);
+        funk_quic::internal::files::replace(&file, &routes.to_string())
+            .map_err(|error| format!("cannot write {}: {error}", file.display()))
     }
 
     async fn start_proxy(&self, launch: &Launch, join: &str) -> Result<(), String> {
@@ -161,6 +172,14 @@ impl Node {
         };
         if let Some(file) = self.state_url_file(launch) {
             command.arg("--state-url-file").arg(file);
+        }
+        if launch.settings.declaration != Declaration::Unused {
+            let file = self.routes_file(launch);
+            // The program may have changed since its last start.
+            if file.exists() {
+                std::fs::remove_file(&file).map_err(failed)?;
+            }
+            command.args(["--await-routes", "--routes-file"]).arg(file);
         }
         launch.settings.apply(&mut command);
         let listens = Arc::new(AtomicBool::new(false));
@@ -194,54 +213,18 @@ impl Node {
     }
 
     async fn start_program(&self, launch: &Launch) -> Result<(), String> {
-        let (program, port) = (&launch.command[0], self.upstream.port().to_string());
-        let with_port = |word: &OsString| match word.to_str() {
-            Some(text) => text.replace("{port}", &port).into(),
-            None => word.clone(),
-        };
-        let mut command = Command::new(program);
-        command
-            .args(launch.command[1..].iter().map(with_port))
-            .env("PORT", &port)
-            .env("FUNK_NODE", &self.name)
-            .env("FUNK_URL", self.url(launch))
-            .env("PYTHONUNBUFFERED", "1")
-            .envs(
-                self.state_url_file(launch)
-                    .map(|file| ("FUNK_STATE_URL_FILE", file)),
-            )
-            .stdin(Stdio::null());
-        let prefix = self.prefix.clone();
-        let process = Process::spawn_logged(command, move |line| errln!("{prefix} {line}"));
-        let process = Arc::new(process.map_err(|error| {
-            format!(
-                "cannot run `{}`: {error}. Check its name and PATH; for shell syntax, use `-- sh -c '...'`",
-                program.display()
-            )
-        })?);
+        let mut variables = vec![
+            ("FUNK_NODE", self.name.clone().into()),
+            ("FUNK_URL", self.url(launch).into()),
+        ];
+        let file = self.state_url_file(launch);
+        variables.extend(file.map(|file| ("FUNK_STATE_URL_FILE", file.into())));
+        let (program, name) = (&launch.program, format!("the program of {}", self.name));
+        let process = Arc::new(program.spawn(self.upstream, variables, self.prefix.clone())?);
         lock(&self.processes).as_open()?.program = Some(process.clone());
-        let silent = format!(
-            "the program of {} does not listen on {}",
-            self.name, self.upstream
-        );
-        // Once is enough for all copies and restarts.
-        static HINT: Once = Once::new();
-        let begun = Instant::now();
-        while TcpStream::connect(self.upstream).await.is_err() {
-            if let Some(exit) = self.exit() {
-                return Err(format!(
-                    "{exit} during the start; see its output above. {PORT_HINT}"
-                ));
-            } else if begun.elapsed() > launch.start_timeout {
-                return Err(format!(
-                    "{silent}. {PORT_HINT}. If it needs more than {:?}, raise --start-timeout",
-                    launch.start_timeout
-                ));
-            } else if begun.elapsed() > HINT_AFTER {
-                HINT.call_once(|| errln!("funk dev: {silent} yet. {PORT_HINT}"));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        program
+            .listening(&name, self.upstream, || self.exit())
+            .await?;
         process.find_descendants();
         Ok(())
     }
@@ -318,7 +301,7 @@ impl Processes {
     }
 }
 
-fn free_port() -> io::Result<(SocketAddr, TcpListener, UdpSocket)> {
+pub(super) fn free_port() -> io::Result<(SocketAddr, TcpListener, UdpSocket)> {
     let bind = |port| {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         Some((

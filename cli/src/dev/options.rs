@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use clap::{Arg, Args, value_parser};
 use funk_config::{Config, Origin};
 
-use crate::arguments::{HostPort, host_port_or_port, seconds};
+use super::program::Program;
+use crate::arguments::{HostPort, host_port_or_port};
 use crate::failure::Failure;
 use crate::output::errln;
 use crate::proxy::settings::{GivenFlags, Settings};
@@ -40,12 +40,12 @@ const DEPLOYMENT: [&str; 15] = [
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  funk dev --key path:1 -- node server.mjs                     three copies at http://127.0.0.1:8080
-  funk dev --key path:1 -- uvicorn app:app --port {port}
+  funk dev -- uvicorn app:app --port {port}                    three copies at http://127.0.0.1:8080
+  funk dev --key path:1 -- node server.mjs                     a program without an SDK, which declares no routes
   funk dev --config funk.toml --chaos --test 'npm test' -- npm start
 
 Each copy must listen on 127.0.0.1 at the port in the variable PORT. The flags, variables and file of `funk proxy` apply too: see
-`funk proxy --help`. --key or --route is required, and --state is `log` by default. The manual is docs/building/dev.md.
+`funk proxy --help`. --state is `log` by default. The manual is docs/building/dev.md.
 
 Exit status: that of --test, or 130 if it is interrupted. Otherwise 0 after SIGINT or SIGTERM; 1 a node did not start, or the
 tests ended before any fault of --chaos; 2 invalid arguments; 4 an address is in use; 6 the data directory cannot be used.";
@@ -71,15 +71,11 @@ pub(crate) struct DevArgs {
     /// Repeat the schedule of faults of an earlier run. The timing of requests is not repeated (default: random)
     #[arg(long, value_name = "N", requires = "chaos")]
     pub(super) seed: Option<u64>,
-    /// How long a copy may take to listen on its port, in seconds
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = seconds)]
-    pub(super) start_timeout: Duration,
     /// Print events as JSON, one object per line; the output of --test then goes to standard error
     #[arg(long)]
     pub(super) json: bool,
-    /// Your program and its arguments, in which {port} is replaced by the copy's port
-    #[arg(value_name = "COMMAND", last = true, required = true)]
-    pub(super) command: Vec<OsString>,
+    #[command(flatten)]
+    pub(super) program: Program,
     #[command(flatten)]
     config: Config,
     #[command(flatten)]
@@ -100,6 +96,14 @@ pub(crate) fn adapt_help(flag: Arg) -> Arg {
     }
 }
 
+/// Whether each copy is asked for the routes that it declares.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Declaration {
+    Required,
+    Optional,
+    Unused,
+}
+
 /// The settings that all proxies share, from flags, variables and the file.
 pub(super) struct Shared {
     pub(super) http: HostPort,
@@ -107,6 +111,7 @@ pub(super) struct Shared {
     pub(super) data_dir: PathBuf,
     pub(super) cluster: Option<String>,
     pub(super) has_state: bool,
+    pub(super) declaration: Declaration,
     flags: Vec<OsString>,
     variables: Vec<(String, OsString)>,
 }
@@ -118,21 +123,23 @@ impl Shared {
         let mut settings = Settings::load(config, arguments.proxy.clone())?;
         drop_deployment(&mut settings)?;
         let own = &mut settings.own;
-        if !own.contains_key("key") && !own.contains_key("route") {
-            return Err(Failure::bad_arguments(
-                "say where the key of a request is, with --key or --route: `--key path:1` takes `ann` from /carts/ann. \
-                 See `funk proxy --help`",
-            ));
-        }
+        let declaration = if own.contains_key("key") || own.contains_key("routes-file") {
+            Declaration::Unused
+        } else if own.contains_key("route") {
+            Declaration::Optional
+        } else {
+            Declaration::Required
+        };
         let has_state = own
             .get("one-at-a-time")
             .is_none_or(|(values, _)| values[0] != "true");
         let state = has_state.then_some(("state", "log"));
         // It belongs to the --upstream of the deployment.
         own.remove("upstream-ca");
-        // Each node gets its own --http and --upstream, but the check requires them.
+        // Each node gets its own --http, --upstream and routes, but the check requires them.
         for (name, value) in [("http", HTTP), ("upstream", "http://127.0.0.1:1")]
             .into_iter()
+            .chain([("key", "none")])
             .chain(state)
         {
             own.entry(name)
@@ -178,6 +185,7 @@ impl Shared {
             data_dir,
             cluster: settings.node.config.cluster,
             has_state,
+            declaration,
             flags,
             variables,
         })

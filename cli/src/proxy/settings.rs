@@ -148,7 +148,7 @@ impl Settings {
     /// Name, value and source of the proxy's own settings, without passwords. A repeated one has a row for each value.
     pub(crate) fn rows(&self) -> Vec<(String, String, Origin)> {
         let mut rows = Vec::new();
-        for (name, flag) in &*FLAGS {
+        for (name, flag) in FLAGS.iter().filter(|(_, flag)| !flag.is_hide_set()) {
             let (values, origin): (Vec<_>, _) = match self.own.get(name.as_str()) {
                 Some((values, origin)) => (
                     values.iter().map(|value| value.to_string_lossy()).collect(),

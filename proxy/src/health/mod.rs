@@ -33,11 +33,13 @@ pub(crate) struct HealthArgs {
 }
 
 /// Starts to monitor the program, for as long as the node runs. `deadline` is the longest that a request may take.
+/// The node is not ready before `routes` has completed.
 pub(crate) fn monitor(
     cluster: &Cluster,
     program: Upstream,
     arguments: HealthArgs,
     deadline: Duration,
+    routes: impl Future<Output = ()> + Send + 'static,
 ) {
     cluster.set_condition(
         "program",
@@ -56,11 +58,12 @@ pub(crate) fn monitor(
     };
     cluster.spawn_supervised(
         "the task that probes the program",
-        run(cluster.clone(), prober),
+        run(cluster.clone(), prober, routes),
     );
 }
 
-async fn run(cluster: Cluster, prober: Prober) {
+async fn run(cluster: Cluster, prober: Prober, routes: impl Future<Output = ()>) {
+    let mut routes = Some(routes);
     let (program, health) = (&prober.program, &*prober.program.health);
     let mut backoff = Backoff::default();
     loop {
@@ -76,6 +79,9 @@ async fn run(cluster: Cluster, prober: Prober) {
             if was_refused && before.is_none() {
                 fault = Some(Fault::Down("it refused a connection".to_owned()));
             }
+        }
+        if let Some(routes) = routes.take_if(|_| fault.is_none()) {
+            routes.await;
         }
         if fault.is_none() && (is_first || before.is_some()) {
             prober.try_probing_workers().await;

@@ -59,6 +59,12 @@ impl KeyIn {
     }
 }
 
+impl PartialEq for KeyIn {
+    fn eq(&self, other: &Self) -> bool {
+        format!("{self:?}") == format!("{other:?}")
+    }
+}
+
 /// As it is written in an argument.
 impl fmt::Debug for KeyIn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

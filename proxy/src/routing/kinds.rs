@@ -51,7 +51,7 @@ impl Routes {
         }
         let reason = format!(
             "the key's owner has the kind `{}` for this path, but the proxy that received the request has another; \
-             give all proxies the same --route",
+             give all proxies the same --route and --routes-file",
             kind.as_str()
         );
         let response = Failure::NotExecuted(reason).response(is_grpc(&head.headers));

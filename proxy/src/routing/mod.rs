@@ -1,11 +1,13 @@
 //! Decides the key and the deadline of each request, in front of the layer.
 
+pub(crate) mod declared;
 mod ids;
 mod json;
 mod key;
 pub(crate) mod kinds;
 mod routes;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,24 +23,34 @@ use http::{Response, StatusCode};
 use crate::front::Handler;
 use crate::headers::RequestFilter;
 use crate::reserved::Reserved;
+use declared::DeclaredRoutes;
 use ids::{IdIn, Ids};
 use json::JsonReader;
 use key::KeyIn;
 use routes::Route;
 pub(crate) use routes::{Delivery, Routes};
 
+/// How often the file of `--await-routes` is looked for.
+const AWAIT_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The arguments that decide where a request goes.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RoutingArgs {
     /// Where the key of a request is: path:N (a segment of the path, counted from 0), header:NAME, query:NAME, cookie:NAME,
     /// json:FIELD (of the body), or none
-    #[arg(long, value_name = "WHERE", value_parser = key::parse, required_unless_present = "route")]
+    #[arg(long, value_name = "WHERE", value_parser = key::parse, required_unless_present_any = ["route", "routes_file"])]
     key: Option<KeyIn>,
     /// Another key, kind or deadline for the paths below a prefix, such as '/carts/{key} kind=cart' or '/orders key=json:customer
     /// deadline=5'. Can be repeated; the longest prefix wins, and * matches any one segment. Each kind has entities of its own. With
     /// state=inline or state=pipelined the value of --state arrives with the request
     #[arg(long, value_name = "ROUTE", value_parser = routes::parse, value_delimiter = ',')]
     route: Vec<Route>,
+    /// File with the routes that the program declares, as `funk routes` writes it. It is read at the start, and --route wins
+    #[arg(long, value_name = "FILE")]
+    routes_file: Option<PathBuf>,
+    /// For `funk dev`, which starts the proxy before the program: the node is not ready until --routes-file exists
+    #[arg(long, hide = true, requires = "routes_file")]
+    await_routes: bool,
     /// A key that the program chooses and sends in a response: cookie:NAME, header:NAME, or query:sid for Socket.IO. Clients get it
     /// with a prefix that leads back to the same shard. Can be repeated
     #[arg(long, value_name = "WHERE", value_parser = ids::parse, value_delimiter = ',')]
@@ -48,6 +60,8 @@ pub(crate) struct RoutingArgs {
 /// The checked arguments.
 pub(crate) struct Routing {
     pub(crate) routes: Arc<Routes>,
+    /// The file of `--await-routes`.
+    awaited: Option<PathBuf>,
     ids: Vec<IdIn>,
     reserved: Reserved,
     json: JsonReader,
@@ -61,6 +75,11 @@ impl Routing {
         reserved: Reserved,
     ) -> Result<Self, String> {
         let routes = Routes::new(arguments.route, arguments.key, deadline)?;
+        let mut awaited = None;
+        match arguments.routes_file {
+            Some(file) if arguments.await_routes => awaited = Some(file),
+            file => declare(&routes, file.as_deref())?,
+        }
         let mut ids: Vec<IdIn> = Vec::new();
         for id in arguments.wrap_id {
             if !routes.keys().any(|key| id.is(key)) {
@@ -78,10 +97,21 @@ impl Routing {
         }
         Ok(Self {
             routes: Arc::new(routes),
+            awaited,
             ids,
             reserved,
             json: JsonReader::new(),
         })
+    }
+
+    /// Completes once all routes are known.
+    pub(crate) fn complete(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (routes, awaited) = (self.routes.clone(), self.awaited.clone());
+        async move {
+            while awaited.is_some() && declare(&routes, awaited.as_deref()).is_err() {
+                tokio::time::sleep(AWAIT_INTERVAL).await;
+            }
+        }
     }
 
     /// Puts the routing in front of a layer whose key is [`no_key`].
@@ -93,6 +123,18 @@ impl Routing {
             keyless: Arc::default(),
         })
     }
+}
+
+/// Adds the routes of `--routes-file`.
+fn declare(routes: &Routes, file: Option<&Path>) -> Result<(), String> {
+    let declared = file.map(DeclaredRoutes::read).transpose()?;
+    routes
+        .declared
+        .get_or_init(|| declared.unwrap_or_default().0);
+    if routes.keys().any(KeyIn::may_be_secret) {
+        funk_state::internal::blob::redact_keys();
+    }
+    Ok(())
 }
 
 /// The [`Key`](funk_http::key::Key) of the layer behind [`Routed`], which chooses all keys itself.
@@ -152,6 +194,10 @@ impl Routed {
             return Err(
                 Failure::Forbidden("this path is reserved for the proxy".to_owned()).into(),
             );
+        }
+        if routing.routes.is_undecided(head) {
+            let reason = "the program has not declared its routes yet";
+            return Err(Failure::NotExecuted(reason.to_owned()).into());
         }
         let (place, mut deadline) = routing.routes.find(head)?;
         let mut key = place.in_head(head)?;

@@ -2,6 +2,8 @@
 //!
 //! The route decides the key, so a path that only some servers would match with a prefix is rejected like an ambiguous key.
 
+use std::fmt;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -18,8 +20,8 @@ const ANY: &str = "*";
 /// In a prefix: any one segment, which is the key.
 const KEY: &str = "{key}";
 
-/// How a key's value reaches the program.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+/// How a key's value reaches the program, from the most cautious way on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Delivery {
     #[default]
     Url,
@@ -31,11 +33,11 @@ pub(crate) enum Delivery {
 
 #[derive(Clone, Debug)]
 pub(super) struct Route {
-    prefix: Vec<String>,
-    key: Option<KeyIn>,
-    deadline: Option<Duration>,
-    delivery: Option<Delivery>,
-    kind: Option<KindName>,
+    pub(super) prefix: Vec<String>,
+    pub(super) key: Option<KeyIn>,
+    pub(super) deadline: Option<Duration>,
+    pub(super) delivery: Option<Delivery>,
+    pub(super) kind: Option<KindName>,
 }
 
 /// Parses `/prefix key=WHERE kind=KIND deadline=SECONDS`.
@@ -99,9 +101,58 @@ fn segment(text: &str) -> Result<String, String> {
     ))
 }
 
+/// In the syntax of [`parse`], without the default kind and state.
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut key = self.key.as_ref().map(|key| format!("{key:?}"));
+        let segments = self.prefix.iter().enumerate().map(|(at, segment)| {
+            let key = key.take_if(|key| segment == ANY && *key == format!("path:{at}"));
+            key.map_or(segment.as_str(), |_| KEY)
+        });
+        write!(f, "/{}", Vec::from_iter(segments).join("/"))?;
+        if let Some(key) = key {
+            write!(f, " key={key}")?;
+        }
+        if let Some(kind) = self.kind.as_ref().and_then(KindName::unless_default) {
+            write!(f, " kind={kind}")?;
+        }
+        f.write_str(match self.delivery.unwrap_or_default() {
+            Delivery::Url => "",
+            Delivery::Inline => " state=inline",
+            Delivery::Pipelined => " state=pipelined",
+        })?;
+        match self.deadline {
+            Some(deadline) => write!(f, " deadline={}", deadline.as_secs_f64()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Puts the most specific route first, and rejects conflicts.
+pub(super) fn ordered(mut routes: Vec<Route>) -> Result<Vec<Route>, String> {
+    for (at, route) in routes.iter().enumerate() {
+        if let Some(other) = routes[..at]
+            .iter()
+            .find(|other| other.conflicts_with(route))
+        {
+            let (first, second) = (other.prefix.join("/"), route.prefix.join("/"));
+            return Err(format!(
+                "/{first} and /{second} are the same or differ in case: merge or rename them"
+            ));
+        }
+    }
+    routes.sort_by_cached_key(|route| {
+        let wildcards: Vec<bool> = route.prefix.iter().map(|segment| segment == ANY).collect();
+        (std::cmp::Reverse(wildcards.len()), wildcards)
+    });
+    Ok(routes)
+}
+
 pub(crate) struct Routes {
-    /// The most specific first.
-    routes: Vec<Route>,
+    /// Those of `--route`, [`ordered`].
+    explicit: Vec<Route>,
+    /// Those of `--routes-file`, [`ordered`]. Only with `--await-routes` are they set after the start.
+    pub(super) declared: OnceLock<Vec<Route>>,
     key: KeyIn,
     deadline: Duration,
 }
@@ -109,37 +160,54 @@ pub(crate) struct Routes {
 impl Routes {
     /// `key` and `deadline` apply where no route sets them.
     pub(super) fn new(
-        mut routes: Vec<Route>,
+        explicit: Vec<Route>,
         key: Option<KeyIn>,
         deadline: Duration,
     ) -> Result<Self, String> {
-        for (at, route) in routes.iter().enumerate() {
-            if let Some(other) = routes[..at]
-                .iter()
-                .find(|other| other.conflicts_with(route))
-            {
-                let (first, second) = (other.prefix.join("/"), route.prefix.join("/"));
-                return Err(format!(
-                    "--route /{first} and /{second} are the same or differ in case: merge or rename them"
-                ));
-            }
-        }
-        routes.sort_by_cached_key(|route| {
-            let wildcards: Vec<bool> = route.prefix.iter().map(|segment| segment == ANY).collect();
-            (std::cmp::Reverse(wildcards.len()), wildcards)
-        });
         Ok(Self {
-            routes,
+            explicit: ordered(explicit).map_err(|why| format!("--route {why}"))?,
+            declared: OnceLock::new(),
             key: key.unwrap_or(KeyIn::None),
             deadline,
         })
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &KeyIn> {
-        self.routes
+        self.explicit
             .iter()
+            .chain(self.declared.get().into_iter().flatten())
             .filter_map(|route| route.key.as_ref())
             .chain([&self.key])
+    }
+
+    /// Whether the request depends on declared routes that are not known yet.
+    pub(super) fn is_undecided(&self, request: &Parts) -> bool {
+        self.declared.get().is_none() && !self.is_explicit(request, &mut Vec::new())
+    }
+
+    /// Whether `--route` says which entity the request is for.
+    fn is_explicit(&self, request: &Parts, segments: &mut Vec<String>) -> bool {
+        self.explicit.iter().any(|route| {
+            (route.key.is_some() || route.kind.is_some())
+                && route.matches(request, segments).unwrap_or(false)
+        })
+    }
+
+    /// The one declared route that applies. Each describes an endpoint completely, so it inherits nothing from a shorter one.
+    fn declared_for(
+        &self,
+        request: &Parts,
+        segments: &mut Vec<String>,
+    ) -> Result<Option<&Route>, Ambiguous> {
+        let declared = self.declared.get().filter(|routes| !routes.is_empty());
+        if let Some(declared) = declared.filter(|_| !self.is_explicit(request, segments)) {
+            for route in declared {
+                if route.matches(request, segments)? {
+                    return Ok(Some(route));
+                }
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) fn delivery(&self, request: &Parts) -> Delivery {
@@ -152,10 +220,11 @@ impl Routes {
 
     /// A setting of the most specific matching route that has it.
     fn setting<T: Clone + Default>(&self, request: &Parts, of: fn(&Route) -> Option<&T>) -> T {
-        let (mut routes, mut segments) = (self.routes.iter(), Vec::new());
+        let (mut routes, mut segments) = (self.explicit.iter(), Vec::new());
         let found = routes.find_map(|route| {
             of(route).filter(|_| route.matches(request, &mut segments).unwrap_or(false))
         });
+        let found = found.or_else(|| of(self.declared_for(request, &mut segments).ok()??));
         found.cloned().unwrap_or_default()
     }
 
@@ -163,11 +232,14 @@ impl Routes {
     pub(super) fn find(&self, request: &Parts) -> Result<(&KeyIn, Duration), Ambiguous> {
         let (mut key, mut deadline) = (None, None);
         let mut segments = Vec::new();
-        for route in &self.routes {
+        for route in &self.explicit {
             if route.matches(request, &mut segments)? {
                 key = key.or(route.key.as_ref());
                 deadline = deadline.or(route.deadline);
             }
+        }
+        if let Some(route) = self.declared_for(request, &mut segments)? {
+            (key, deadline) = (route.key.as_ref(), deadline.or(route.deadline));
         }
         Ok((key.unwrap_or(&self.key), deadline.unwrap_or(self.deadline)))
     }
@@ -274,6 +346,33 @@ mod tests {
             assert_eq!(find(&routes, path).unwrap(), expected, "{path}");
             assert_eq!(routes.kind(&request).unless_default(), kind, "{path}");
         }
+    }
+
+    #[test]
+    fn an_explicit_route_wins_and_a_declared_one_inherits_nothing() {
+        let declared = routes(&[
+            "/a/{key} kind=a state=inline deadline=5",
+            "/a/*/b/{key}",
+            "/c/{key}/d kind=c state=inline",
+            "/e/{key} kind=e",
+        ]);
+        let routes = routes(&["/a/*/slow deadline=9", "/c key=query:id", "/e kind=f"]).unwrap();
+        let request = |path| http::Request::get(path).body(()).unwrap().into_parts().0;
+        assert!(routes.is_undecided(&request("/a/1/slow")) && !routes.is_undecided(&request("/c")));
+        routes.declared.set(declared.unwrap().explicit).unwrap();
+        for (path, expected) in [
+            ("/a/1", "path:1 5s a Inline"),
+            ("/a/1/slow", "path:1 9s a Inline"),
+            ("/a/1/b/2", "path:3 30s proxy Url"),
+            ("/c/1/d", "query:id 30s proxy Url"),
+            ("/e/1", "cookie:s 30s f Url"),
+            ("/other", "cookie:s 30s proxy Url"),
+        ] {
+            let (found, request) = (find(&routes, path).unwrap(), request(path));
+            let (kind, delivery) = (routes.kind(&request), routes.delivery(&request));
+            assert_eq!(format!("{found} {} {delivery:?}", kind.as_str()), expected);
+        }
+        assert_eq!(find(&routes, "/a/1/B/2"), None);
     }
 
     #[test]

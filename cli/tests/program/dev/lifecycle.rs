@@ -107,8 +107,6 @@ fn a_failed_start_names_the_next_step() {
     );
     project.write(".funk-dev/cluster.json", "{");
     fails(&[], SERVER, 6, &["corrupt cluster.json"]);
-    project.write("funk.toml", "");
-    fails(&[], SERVER, 2, &["--key path:1"]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod chaos;
 mod console;
 mod lifecycle;
+mod routes;
 mod serving;
 
 use std::io::{Read, Write};
