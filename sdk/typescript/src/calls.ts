@@ -52,6 +52,7 @@ export function retry<R>(session: Session | undefined, attempt: (url: string) =>
   let live: Session | undefined;
   async function once() {
     live = session?.isClosed === false ? session : undefined;
+    await live?.ready();
     return attempt(requireV2(live?.url ?? (await secretUrl()), 'calls, queries and waiting for a log'));
   }
   return withBackoff(session, once, (error) => (live?.isClosed === true && isExpired(error)) || isRetryable(error), signal);

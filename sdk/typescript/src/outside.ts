@@ -1,17 +1,21 @@
 // Transactions outside any request. Those of one entity take turns, and share commits.
 import type { IncomingHttpHeaders } from 'node:http';
+import { setImmediate as nextTurn } from 'node:timers/promises';
 import { running } from './calls.js';
 import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { PlatformError } from './error.js';
 import { logIfIgnored } from './ignored.js';
-import { address, query, request, requireV2, secretUrl, type Reply } from './protocol.js';
+import { isMergeable, Merger } from './merger.js';
+import { address, query, request, requireV2, secretUrl, submit, type Reply } from './protocol.js';
 import { Session } from './session.js';
 
 /** The proxy's default `--lock-timeout`, after which a transaction can no longer commit. */
 const MAX_TURN_MS = 30_000;
 /** Keeps a fast sender from taking all memory. */
 const MAX_WAITING = 16_384;
+/** From this length of a queue, transactions that only write are merged. */
+const MIN_BACKLOG = 16;
 
 /** The options of a transaction outside a request. */
 export interface TransactionOptions {
@@ -25,12 +29,17 @@ export interface TransactionOptions {
   pipelined?: boolean | undefined;
 }
 
+/** The proxy's response to the beginning of a transaction. With `merger` it is that of an earlier one, which this one may join. */
+type Begun = { headers: IncomingHttpHeaders; merger?: Merger };
+
 /** The place of one transaction in its queue. */
 interface Turn {
   /** The parameters that begin it. */
   parameters: string;
-  /** Gets the headers of the transaction, if the one before has begun it already. */
-  start(begun?: IncomingHttpHeaders): void;
+  /** Gets what the transaction before has prepared, if anything. */
+  start(begun?: Begun): void;
+  /** Its kind, if it has one. A value without terms must not be merged with the terms of another. */
+  definition: unknown;
   session?: Session;
 }
 
@@ -40,6 +49,8 @@ class Queue {
   readonly #turns: Turn[] = [];
   /** Settles when all submitted transactions have their outcomes. */
   #submitted: Promise<unknown> = Promise.resolve();
+  /** Settles when all merged transactions have their outcomes. No later one may begin before. */
+  merged: Promise<unknown> | undefined;
   /** How many transactions have not returned. */
   size = 0;
 
@@ -51,7 +62,7 @@ class Queue {
   }
 
   /** Returns whether it was this transaction's turn. */
-  leave(turn: Turn, next?: IncomingHttpHeaders): boolean {
+  leave(turn: Turn, next?: Begun): boolean {
     if (this.#turns[0] !== turn) return false;
     this.#turns.shift();
     this.#turns[0]?.start(next);
@@ -65,14 +76,27 @@ class Queue {
     const onHead = (headers: IncomingHttpHeaders) => {
       earlier = this.#submitted;
       this.#submitted = outcome.catch(() => {});
-      const isHandedOver = this.leave(turn, headers.location ? headers : undefined);
+      const isHandedOver = this.leave(turn, headers.location ? { headers } : undefined);
       if (headers.location && !isHandedOver) request('POST', `${headers.location}/rollback`).catch(() => {});
     };
     // The outcomes arrive on different connections, but the callbacks of `afterCommit` must run in order.
-    const outcome = request('POST', `${url}/submit${next ? `?${next.parameters}` : ''}`, { body, onHead }).finally(() => earlier);
-    const reply = JSON.parse((await outcome).text) as Reply;
-    if (reply.status >= 300) throw new PlatformError(reply.status, reply.text ?? '');
-    return reply;
+    const outcome = submit(url, body, onHead, next?.parameters).finally(() => earlier);
+    return outcome;
+  }
+
+  /** Starts the next transaction at once, and commits these changes together with those that follow in this turn of the event loop. */
+  merge(turn: Turn, { headers, merger }: Begun, writes: string[], beginAgain: () => Promise<IncomingHttpHeaders>): Promise<Reply> | undefined {
+    const isNextAlike = this.#turns[1]?.parameters === turn.parameters && this.#turns[1].definition === turn.definition;
+    const isWorthwhile = merger ? merger.isOpen : isNextAlike && this.#turns.length >= MIN_BACKLOG;
+    if (this.#turns[0] !== turn || !isWorthwhile || !isMergeable(writes)) return undefined;
+    if (!merger) {
+      const unused = [headers.location];
+      const created = (merger = new Merger(async () => unused.pop() ?? (await beginAgain()).location ?? ''));
+      this.merged = Promise.all([this.#submitted, nextTurn()]).then(() => created.flush());
+    }
+    const outcome = merger.add(writes);
+    this.leave(turn, isNextAlike ? { headers, merger } : undefined);
+    return outcome.then(() => ({ status: 204 }));
   }
 }
 
@@ -84,24 +108,45 @@ async function begin(kind: string, parameters: string): Promise<IncomingHttpHead
   return (await request('POST', `${secret}?${parameters}`)).headers;
 }
 
+/** `beginAgain` begins another transaction in the same epoch. */
+function openSession(queue: Queue, turn: Turn, begun: Begun, beginAgain: () => Promise<IncomingHttpHeaders>): Session {
+  const session = new Session(begun.headers.location ?? '', 'outside');
+  session.onEnd = () => queue.leave(turn);
+  session.cursor = begun.headers['funk-cursor']?.toString();
+  // A proxy before 0.1.3 sends no cursor, and cannot share commits.
+  if (!session.cursor) return session;
+  session.submit = (url, body) => queue.submit(turn, url, body);
+  session.merge = (writes) => queue.merge(turn, begun, writes, beginAgain);
+  if (begun.merger) {
+    session.begin = async () => {
+      await queue.merged;
+      const headers = await beginAgain();
+      session.url = headers.location ?? '';
+      session.cursor = headers['funk-cursor']?.toString();
+    };
+  }
+  // Slow work is not merged: a proxy that shuts down waits only for the transactions that it knows.
+  setImmediate(() => session.isClosed || session.ready().catch(() => {}));
+  return session;
+}
+
 async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch, pipelined }: TransactionOptions, definition?: Definition<T>): Promise<R> {
   const name = address(kind, definition?.checkKey(key) ?? key);
-  const turn: Turn = { parameters: `${name}&${query({ epoch, pipelined: pipelined || undefined })}`, start() {} };
+  const parametersFor = (epoch?: string) => `${name}&${query({ epoch, pipelined: pipelined || undefined })}`;
+  const turn: Turn = { parameters: parametersFor(epoch), definition, start() {} };
   const queue = queues.get(name) ?? new Queue();
   if (queue.size > MAX_WAITING) throw new PlatformError(503, `${MAX_WAITING} transactions are waiting for this entity; begin them more slowly`);
   queues.set(name, queue);
   queue.size++;
-  const begun = await new Promise<IncomingHttpHeaders | undefined>((start) => queue.enter(Object.assign(turn, { start })));
+  const prepared = await new Promise<Begun | undefined>((start) => queue.enter(Object.assign(turn, { start })));
   const leave = () => queue.leave(turn);
   const timer = setTimeout(leave, MAX_TURN_MS).unref();
   try {
-    const headers = begun ?? (await begin(kind, turn.parameters));
-    const session = (turn.session = new Session(headers.location ?? '', 'outside'));
-    session.onEnd = leave;
-    session.cursor = headers['funk-cursor']?.toString();
-    // A proxy before 0.1.3 has neither.
-    if (session.cursor) session.submit = (url, body) => queue.submit(turn, url, body);
-    const result = await running.run(session, work, new Entity(session, { kind, key, epoch: String(headers['funk-epoch']) }, definition));
+    if (!prepared) await queue.merged;
+    const begun = prepared ?? { headers: await begin(kind, turn.parameters) };
+    const origin = { kind, key, epoch: String(begun.headers['funk-epoch']) };
+    const session = (turn.session = openSession(queue, turn, begun, () => begin(kind, parametersFor(origin.epoch))));
+    const result = await running.run(session, work, new Entity(session, origin, definition));
     await (session.isClosed ? session.ended : session.end('commit'));
     return result;
   } catch (error) {

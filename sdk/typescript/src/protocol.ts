@@ -98,6 +98,13 @@ export async function run(url: string, operations: string[], sendLast = sendBatc
   return sendLast(url, `[${batch.join()}]`);
 }
 
+/** Commits a transaction outside a request with its last batch. `next` has the parameters of another to begin. */
+export async function submit(url: string, body: string, onHead: RequestOptions['onHead'], next?: string): Promise<Reply> {
+  const reply = JSON.parse((await request('POST', `${url}/submit${next ? `?${next}` : ''}`, { body, onHead })).text) as Reply;
+  if (reply.status >= 300) throw new PlatformError(reply.status, reply.text ?? '');
+  return reply;
+}
+
 /** Stops the code that awaits it. Each is a new one, so that the garbage collector can free that code. */
 export const never = (): Promise<never> => new Promise(() => {});
 

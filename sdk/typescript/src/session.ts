@@ -43,6 +43,12 @@ export class Session {
   cursor: string | undefined;
   /** Outside a request: sends the last changes and commits, if the proxy lets transactions share commits. */
   submit: SendBatch | undefined;
+  /** Outside a request: may take over the changes of a transaction that has not used its URL. */
+  merge: ((writes: string[]) => Promise<Reply> | undefined) | undefined;
+  /** Set if the proxy does not know this transaction yet. It replaces `url` before the first use. */
+  begin: (() => Promise<void>) | undefined;
+  #ready: Promise<void> | undefined;
+  #isMerged = false;
   #buffer: string[] = [];
   #bufferedCharacters = 0;
   /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
@@ -62,7 +68,7 @@ export class Session {
   #isClosed = false;
 
   constructor(
-    readonly url: string,
+    public url: string,
     /** An `outside` URL has no response, and serves one transaction. */
     readonly kind: 'request' | 'outside',
     inline?: string,
@@ -83,6 +89,11 @@ export class Session {
 
   get isInTransaction(): boolean {
     return !this.#isClosed && (this.isLocked || this.hasChanges);
+  }
+
+  /** Await this before each use of `url` outside a request. */
+  ready(): Promise<void> {
+    return (this.#ready ??= this.begin?.() ?? Promise.resolve());
   }
 
   /** Waits for the calls in flight, and rejects if one has failed. */
@@ -246,7 +257,9 @@ export class Session {
         // Outside the session, whose suspension must not stop them. If the commit fails, so does the next call.
         this.#call([...writes.splice(0), COMMIT]).then(() => running.run(undefined, runCallbacks, callbacks), () => {});
       }
-      const reply = await (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last]));
+      const merged = this.#ready ? undefined : this.merge?.(writes);
+      this.#isMerged = merged !== undefined;
+      const reply = await (merged ?? (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last])));
       if (!commitsFirst) runCallbacks(callbacks);
       return reply;
     } finally {
@@ -256,7 +269,8 @@ export class Session {
 
   /** After a handler has failed. An error handler may still respond with success, so what was sent is rolled back. */
   async abort(): Promise<void> {
-    const needsRollback = this.kind === 'outside' || (this.#hasSentWrites && !this.#isClosed);
+    const ownsUrl = !this.#isMerged && (!this.begin || !!this.#ready);
+    const needsRollback = this.kind === 'outside' ? ownsUrl : this.#hasSentWrites && !this.#isClosed;
     if (!this.#isClosed) this.headers = {};
     this.isCutOff ||= !this.#isClosed && this.controller.signal.aborted;
     this.#isClosed = true;
@@ -318,7 +332,8 @@ export class Session {
   }
 
   #call(operations: string[], sendLast?: SendBatch): Promise<Reply> {
-    const call: Promise<Reply> = Promise.resolve(this.#lastCall).then(async () => {
+    const before = this.kind === 'outside' ? Promise.all([this.ready(), this.#lastCall]) : Promise.resolve(this.#lastCall);
+    const call: Promise<Reply> = before.then(async () => {
       const reply = await run(this.url, operations, sendLast);
       // The response of an attempt that has failed meanwhile discards the wait.
       if (reply.status === 202 && !this.#isClosed) {

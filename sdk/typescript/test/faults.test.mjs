@@ -9,15 +9,18 @@ import WebSocket from 'ws';
 import { startCluster, until } from './cluster.mjs';
 
 const SOCKETS = 3000;
+const CONNECTS_AT_ONCE = 50;
 
 const marks = (process.env.MARKS = await mkdtemp(join(tmpdir(), 'funk-marks-')));
 after(() => rm(marks, { recursive: true }));
-const cluster = await startCluster('faults.mjs', [], 3);
+// On a busy machine, an unoptimised proxy needs most of the default time just to close the sockets.
+const cluster = await startCluster('faults.mjs', ['--shutdown-timeout', '60'], 3);
 const { client } = cluster;
 
 test('a graceful restart stores the save of each socket', async (t) => {
   const owner = (await client.fetch('/room/full')).headers.get('funk-owner');
-  for (let user = 0; user < SOCKETS; user++) await once(new WebSocket(`${cluster.url.replace('http', 'ws')}/room/full/${user}`).on('error', () => {}), 'open');
+  const connect = (user) => once(new WebSocket(`${cluster.url.replace('http', 'ws')}/room/full/${user}`).on('error', () => {}), 'open');
+  for (let first = 0; first < SOCKETS; first += CONNECTS_AT_ONCE) await Promise.all(Array.from({ length: CONNECTS_AT_ONCE }, (_, at) => connect(first + at)));
   const began = performance.now();
   await cluster.restart(owner);
   t.diagnostic(`the restart took ${Math.round(performance.now() - began)} ms`);

@@ -1,4 +1,5 @@
 // The program of kinds.test.mjs. /KIND/KEY/ACTION runs an action with the request's JSON, and responds with its result.
+import { subscribe } from 'node:diagnostics_channel';
 import { once } from 'node:events';
 import { setTimeout } from 'node:timers/promises';
 import express from 'express';
@@ -43,6 +44,9 @@ async function collect(iterator, count) {
   const found = [];
   for await (const { value } of iterator) if (found.push(value) === count) return found;
 }
+
+let submits = 0;
+subscribe('http.client.request.start', ({ request }) => (submits += request.path.includes('/submit')));
 
 /** Readers of logs that a test advances one entry at a time, by their keys. */
 const readers = {};
@@ -111,6 +115,26 @@ const keyless = {
         return count;
       }, { pipelined, epoch: number === 5 ? '0' : undefined }).catch(({ status }) => status);
     return [await Promise.all(Array.from({ length: 8 }, increment)), announced];
+  },
+  /** Most only write. The others must keep their places among them. */
+  async backlog(key) {
+    const announced = [];
+    const before = submits;
+    const others = {
+      20: (cart) => cart.map('rows').put('x'.repeat(5000), 1),
+      40: async (cart) => (await cart.log('events').indexes()).next,
+      60: () => Promise.reject(new FunkError(409, 'deliberate')),
+      80: () => setTimeout(1),
+    };
+    const append = (_, number) =>
+      carts.transaction(key, (cart) => {
+        record(cart, number);
+        cart.afterCommit(() => announced.push(number));
+        return others[number]?.(cart);
+      }, { epoch: number === 100 ? '0' : undefined }).catch(({ status }) => status);
+    const results = await Promise.all(Array.from({ length: 150 }, append));
+    const stored = await carts.transaction(key, (cart) => cart.log('events').last(1000));
+    return { results: { ...results }, announced, stored: stored.map(({ value }) => value), submits: submits - before };
   },
   terminate: () => process.kill(process.pid, 'SIGTERM'),
   nested: (key) => carts.transaction(key, async (outer) => [await carts.transaction(key, (inner) => inner.update(() => 1)), await outer.get()]),

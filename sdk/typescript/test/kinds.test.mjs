@@ -193,5 +193,12 @@ test('queued transactions fail one by one, and run their callbacks in order', as
   }
 });
 
+test('a backlog of writes is merged, and each keeps its place and its own outcome', async () => {
+  const { results, announced, stored, submits } = await post('/keyless/backlog', 'backlog');
+  const expected = [...Array(150).keys()].filter((number) => ![20, 60, 100].includes(number));
+  assert.deepEqual([results, stored, announced], [{ 20: 413, 40: 40, 60: 409, 100: 412 }, expected, expected]);
+  assert.ok(submits < 30, `${submits} commits`);
+});
+
 testPayments(cluster);
 testOrders(cluster);

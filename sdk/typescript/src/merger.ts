@@ -1,0 +1,70 @@
+// Commits the changes of many transactions of one entity as one, which saves a round trip for each.
+//
+// They have read nothing, so their changes are valid whatever becomes of the others.
+import { PlatformError } from './error.js';
+import { request, submit } from './protocol.js';
+
+/** Far below the limits of a transaction, so that valid ones rarely fail together. */
+const MAX_OPERATIONS = 512;
+const MAX_CHARACTERS = 128 << 10;
+
+/** Changes of the value, the terms and the collections. Others, such as the entity's deletion, need a commit of their own. */
+const MERGEABLE = /^\{"method":"(PUT","path":""|\w+","path":"\/(maps|indexes)\/|POST","path":"\/logs\/|DELETE","path":"\/logs\/[^"]*\?)/;
+
+const fits = (operations: number, characters: number) => operations <= MAX_OPERATIONS && characters <= MAX_CHARACTERS;
+const charactersOf = (writes: string[]) => writes.reduce((sum, { length }) => sum + length, 0);
+
+export const isMergeable = (writes: string[]): boolean => fits(writes.length, charactersOf(writes)) && writes.every((write) => MERGEABLE.test(write));
+
+interface Member {
+  writes: string[];
+  resolve(): void;
+  reject(error: unknown): void;
+}
+
+/** Consecutive transactions with one epoch. */
+export class Merger {
+  /** Whether transactions can still be added. */
+  isOpen = true;
+  readonly #groups: { members: Member[]; operations: number; characters: number }[] = [];
+
+  /** `begin` returns the URL of a new transaction. */
+  constructor(private readonly begin: () => Promise<string>) {}
+
+  /** Settles with the outcome of these changes. */
+  add(writes: string[]): Promise<void> {
+    const characters = charactersOf(writes);
+    let group = this.#groups.at(-1);
+    if (!group || !fits(group.operations + writes.length, group.characters + characters)) {
+      group = { members: [], operations: 0, characters: 0 };
+      this.#groups.push(group);
+    }
+    group.operations += writes.length;
+    group.characters += characters;
+    return new Promise((resolve, reject) => group.members.push({ writes, resolve, reject }));
+  }
+
+  /** Commits all that was added, in order. It never rejects. */
+  async flush(): Promise<void> {
+    this.isOpen = false;
+    for (const { members } of this.#groups) await this.#commit(members);
+  }
+
+  async #commit(members: Member[]): Promise<void> {
+    let url: string | undefined;
+    let isAccepted = false;
+    try {
+      url = await this.begin();
+      await submit(url, `[${members.flatMap(({ writes }) => writes).join()}]`, () => (isAccepted = true));
+      for (const member of members) member.resolve();
+    } catch (error) {
+      if (url) await request('POST', `${url}/rollback`).catch(() => {});
+      // One invalid transaction must not fail the others. But changes that may have been stored must not be sent again.
+      const isInvalid = error instanceof PlatformError && ([400, 413].includes(error.status) || (!isAccepted && [500, 507].includes(error.status)));
+      if (!url || !isInvalid || members.length === 1) return members.forEach((member) => member.reject(error));
+      const half = members.length >> 1;
+      await this.#commit(members.slice(0, half));
+      await this.#commit(members.slice(half));
+    }
+  }
+}
