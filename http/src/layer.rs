@@ -244,6 +244,12 @@ impl Sharded {
 }
 
 impl Sharded {
+    /// Closes this owner's managed sockets as a hand-over would, and leaves new ones to the next owner. For a node that is about to leave.
+    #[doc(hidden)]
+    pub fn close_sockets(&self) {
+        self.0.streams.closes_sockets.send_replace(true);
+    }
+
     /// Serves a request whose key and deadline are not the layer's to choose.
     #[doc(hidden)]
     #[inline(never)]

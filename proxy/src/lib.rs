@@ -45,5 +45,5 @@ mod upstream;
 pub use error::StartError;
 pub use front::{LineQueue, StartWriter};
 pub use routing::declared::{DeclaredRoutes, RoutesError};
-pub use start::{Options, Proxy, ProxyService};
+pub use start::{Options, Proxy, ProxyService, Saves};
 pub use state::fuzzing::parse_state_request;

@@ -7,6 +7,10 @@ funk::declare_mutants! {
     PendingChangesIgnored = "pending-changes-ignored",
     /// A value of an earlier version replaces one of a later version (rule E23).
     ValueVersionFalls = "value-version-falls",
+    /// A transaction outside a request reads what is not durable yet (rule E30).
+    SaveReadsUnsaved = "save-reads-unsaved",
+    /// A proxy that stops does not wait for the saves of its WebSockets (rule E31).
+    LeavesBeforeSaves = "leaves-before-saves",
     /// Timers, messages and jobs may take all workers of the program (rule Q6).
     BackgroundTakesAllWorkers = "background-takes-all-workers",
     /// A probe that waits behind requests fails (rule Q7).

@@ -8,8 +8,8 @@ use clap::Args;
 use funk::runtime::Task;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
-use funk_http::ShardLayer;
 use funk_http::internal::proxy::{Holding, Limiter};
+use funk_http::{ShardLayer, Sharded};
 use tokio::net::TcpListener;
 
 use crate::error::StartError;
@@ -92,6 +92,25 @@ impl ProxyService {
     }
 }
 
+/// Lets the program save what its WebSockets leave behind, before its node leaves.
+pub struct Saves {
+    state: Arc<State>,
+    sharded: Sharded,
+}
+
+impl Saves {
+    /// The share of the time for shutdown that saves may take. The rest is for the hand-over.
+    const SHARE: f64 = 0.75;
+
+    /// With `--state`, closes the WebSockets and waits while the program saves.
+    pub async fn finish(self, shutdown_timeout: Duration) {
+        let timeout = shutdown_timeout.mul_f64(Self::SHARE);
+        self.state
+            .await_saves(|| self.sharded.close_sockets(), timeout)
+            .await;
+    }
+}
+
 impl Proxy {
     /// Binds the ports. `max_files` is the process's limit on open files, and `start_writer` is for the access log.
     pub async fn bind(
@@ -151,7 +170,7 @@ impl Proxy {
     }
 
     /// Starts to serve clients. The task completes when the node has left and the last response is sent.
-    pub fn start(self, cluster: &Cluster) -> Task<()> {
+    pub fn start(self, cluster: &Cluster) -> (Task<()>, Saves) {
         let program = self.upstream.clone();
         let keep = async move { program.acquired.keep(&program).await };
         cluster.spawn_supervised("the task that watches the program", keep);
@@ -166,12 +185,14 @@ impl Proxy {
             .hold_requests(Holding::Always)
             .manage_streams();
         let layer = self.state.start(cluster, self.state_listener, layer);
-        let routed = self.routing.around(
-            cluster.clone(),
-            layer.around(Limiter::around(limiter, self.state.clone())),
-        );
+        let sharded = layer.around(Limiter::around(limiter, self.state.clone()));
+        let routed = self.routing.around(cluster.clone(), sharded.clone());
         self.state.send_calls_through(&routed);
         let serve = leaving::serve(self.front, routed, cluster.clone());
-        cluster.spawn_supervised("the HTTP server", serve)
+        let saves = Saves {
+            state: self.state,
+            sharded,
+        };
+        (cluster.spawn_supervised("the HTTP server", serve), saves)
     }
 }

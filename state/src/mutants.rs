@@ -219,4 +219,14 @@ funk::declare_mutants! {
     InlineApplyReadsDisk = "inline-apply-reads-disk",
     /// An owner that applies a message from the log leaves it to the next scan (rule E17).
     AppliedMessageUnnoticed = "applied-message-unnoticed",
+    /// A handler that runs again gives its calls new identities (rule E28).
+    RerunCallsAgain = "rerun-calls-again",
+    /// Equal calls of one run share an idempotency key (rule E28).
+    EqualCallsMerged = "equal-calls-merged",
+    /// A timer's firing is known only by the time at which it is due (rule E28).
+    FiringUnnamed = "firing-unnamed",
+    /// A message's handler calls before the message's position is durable (rule E28).
+    CauseNotDurable = "cause-not-durable",
+    /// A rejected message is consumed without being kept (rule E29).
+    RejectedMessageLost = "rejected-message-lost",
 }

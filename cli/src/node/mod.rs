@@ -14,6 +14,7 @@ use funk_cluster::internal::web::Web;
 use funk_cluster::internal::{open_files, supervisor};
 use funk_config::internal::{HostPort, host_port_or_port};
 use funk_config::{Config, Loaded};
+use funk_proxy::Saves;
 
 use crate::counter::{Counter, CounterState};
 use crate::failure::{ERROR, Failure, NOT_LEFT, SUPERSEDED};
@@ -116,6 +117,7 @@ pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
         if let Some(web) = web {
             lines.serves_health(web.serve(cluster));
         }
+        None
     };
     run_with(arguments.node, counters, started).await
 }
@@ -124,7 +126,7 @@ pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
 pub(crate) async fn run_with(
     arguments: NodeArgs,
     describe: impl FnOnce(Builder, &Arc<Printer>) -> Builder,
-    started: impl FnOnce(&Cluster, &Printer),
+    started: impl FnOnce(&Cluster, &Printer) -> Option<Saves>,
 ) -> Result<u8, Failure> {
     // First of all, so that an early signal does not kill the process.
     let failed = |error| Failure::error(format!("cannot listen for signals: {error}"));
@@ -138,8 +140,8 @@ pub(crate) async fn run_with(
     let lines = Arc::new(Printer::new(arguments.json).map_err(no_thread)?);
     let cluster = prepared.start(|builder| describe(builder, &lines)).await?;
     lines.listening(addr, cluster.instance(), cluster.name());
-    started(&cluster, &lines);
-    let status = watch(timeout, &cluster, (&mut signals, &mut save), &lines).await;
+    let saves = started(&cluster, &lines);
+    let status = watch(timeout, saves, &cluster, (&mut signals, &mut save), &lines).await;
     if status == SUPERSEDED {
         return Err(Failure::superseded(&cluster));
     }
@@ -152,6 +154,7 @@ pub(crate) async fn run_with(
 /// Prints what happens until the node has ended; the exit status.
 async fn watch(
     timeout: Duration,
+    saves: Option<Saves>,
     cluster: &Cluster,
     (signals, save): (&mut Signals, &mut SaveSignal),
     lines: &Printer,
@@ -174,7 +177,7 @@ async fn watch(
         }
     };
     let ending = if asked {
-        leave(timeout, cluster, signals, &mut event_log).await
+        leave(timeout, saves, cluster, signals, &mut event_log).await
     } else {
         None
     };
@@ -200,6 +203,7 @@ async fn watch(
 /// Leaves, or stops the node at a second signal (`None`).
 async fn leave(
     timeout: Duration,
+    saves: Option<Saves>,
     cluster: &Cluster,
     signals: &mut Signals,
     event_log: &mut EventLog<'_>,
@@ -207,7 +211,13 @@ async fn leave(
     let environment = Environment::current();
     event_log.lines.leaving(timeout);
     supervisor::leaving(timeout);
-    let mut shutdown = pin!(cluster.shutdown(timeout));
+    let mut shutdown = pin!(async {
+        let until = environment.now() + timeout;
+        if let Some(saves) = saves {
+            saves.finish(timeout).await;
+        }
+        cluster.shutdown(until.since(environment.now())).await
+    });
     let mut more = true;
     let ending = loop {
         tokio::select! {

@@ -82,11 +82,13 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
         |builder, _| service.install(builder),
         |cluster, lines| {
             let address = proxy.address();
-            server = Some(proxy.start(cluster));
+            let (task, saves) = proxy.start(cluster);
+            server = Some(task);
             lines.serves_http(address);
             if let Some(web) = web {
                 lines.serves_health(web.serve(cluster));
             }
+            Some(saves)
         },
     );
     let status = status.await;

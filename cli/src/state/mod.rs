@@ -7,6 +7,7 @@ mod failing;
 mod import;
 mod indexes;
 mod input;
+mod rejected;
 mod usage;
 
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 use connection::Connection;
+use rejected::Action;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -31,6 +33,7 @@ Examples:
   funk state jobs                          where each job is, and why it fails; see retry and cancel
   funk state messages                      the messages that block an inbox; see retry and discard
   funk state messages --waiting            how many messages wait for each receiver, delayed ones included
+  funk state messages --rejected           the messages that handlers have refused; see resend and discard
   funk state discard cart ann --all        deletes all messages that wait for one receiver
   funk state usage                         what takes the space of the store
   funk state compact                       shrinks the files of each node, and erases deleted data
@@ -162,6 +165,9 @@ enum Command {
         /// Print each receiver with the number of its waiting and delayed messages instead
         #[arg(long, visible_alias = "all")]
         waiting: bool,
+        /// Print the messages that handlers have rejected instead, of all entities or of one
+        #[arg(long, conflicts_with = "waiting")]
+        rejected: bool,
         /// Print each as a line of JSON, with its content
         #[arg(long)]
         json: bool,
@@ -177,6 +183,21 @@ enum Command {
         /// Retry this job instead; the results of its steps stay
         #[arg(long, value_name = "NAME")]
         job: Option<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Send a rejected message to its receiver again
+    Resend {
+        /// Name of the receiver's kind
+        kind: String,
+        /// Its key
+        key: String,
+        /// The message's id, as `funk state messages --rejected` prints it
+        #[arg(required_unless_present = "all")]
+        id: Option<u64>,
+        /// Send all that it has rejected, oldest first
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -202,8 +223,11 @@ enum Command {
         /// Its key
         key: String,
         /// The message's position, as `funk state messages` prints it
-        #[arg(required_unless_present = "all")]
+        #[arg(required_unless_present_any = ["all", "rejected"])]
         position: Option<funk_state::Position>,
+        /// Delete the rejected message with this id instead, or with --all each rejected one
+        #[arg(long, value_name = "ID", conflicts_with = "position")]
+        rejected: Option<Option<u64>>,
         /// Delete all its messages, also the delayed ones
         #[arg(long, conflicts_with = "position")]
         all: bool,
@@ -273,6 +297,17 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     {
         return backup::verify(file, *json);
     }
+    if let Command::Discard {
+        rejected: Some(id),
+        all,
+        ..
+    } = &command
+        && id.is_some() == *all
+    {
+        return Err(Failure::bad_arguments(
+            "--rejected needs either an id or --all",
+        ));
+    }
     let (Command::Get { connection, .. }
     | Command::Timers { connection, .. }
     | Command::Jobs { connection, .. }
@@ -280,6 +315,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Usage { connection, .. }
     | Command::Compact { connection, .. }
     | Command::Retry { connection, .. }
+    | Command::Resend { connection, .. }
     | Command::Cancel { connection, .. }
     | Command::Discard { connection, .. }
     | Command::Backup { connection, .. }
@@ -388,6 +424,37 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             let find = async |shard| entities.jobs(shard).await;
             failing::print(shards, find, failing::job, *json).await
         }
+        Command::Messages {
+            rejected: true,
+            kind: Some(kind),
+            key: Some(key),
+            json,
+            ..
+        } => {
+            rejected::print(
+                entities.rejected_messages_of(kind, key.clone().into()),
+                *json,
+            )
+            .await
+        }
+        Command::Messages {
+            rejected: true,
+            json,
+            ..
+        } => {
+            let all = stream::iter(0..shards)
+                .flat_map(|shard| entities.rejected_messages(ShardId(shard)));
+            rejected::print(all, *json).await
+        }
+        Command::Resend { kind, key, id, .. } => {
+            rejected::take(entities, kind, key, *id, Action::Resend).await
+        }
+        Command::Discard {
+            kind,
+            key,
+            rejected: Some(id),
+            ..
+        } => rejected::take(entities, kind, key, *id, Action::Discard).await,
         Command::Messages {
             kind: Some(kind),
             key: Some(key),

@@ -14,7 +14,7 @@ use funk::transport::{BoxFuture, Stream};
 use funk::{ServiceError, ServiceRequest};
 use http::Response;
 
-use crate::internal::proxy::{Interim, TryNextOwner};
+use crate::internal::proxy::{Failure, Interim, TryNextOwner};
 use crate::message::body::{Body, Buffered, at_once, boxed, either};
 use crate::message::trace::continue_trace;
 use crate::origin::exchange::Exchanges;
@@ -157,6 +157,12 @@ impl Owner {
                 let upload = (&mut bodies.upload).await;
                 let upload = upload.map_err(|_| "the body of the request is gone")?;
                 (upload, Some(bodies))
+            }
+            RequestContent::Upgrade if *self.streams.closes_sockets.borrow() => {
+                let reason = "the key's owner is about to leave; retry".to_owned();
+                let (head, body) = Failure::NotExecuted(reason).response(false).into_parts();
+                let body = at_once(body).unwrap_or_default();
+                return Ok(write_response(&head, &body, ResponseContent::Declined));
             }
             RequestContent::Upgrade => {
                 return Box::pin(self.upgrade(&origin, shard, accepts)).await;

@@ -27,6 +27,8 @@ pub(super) enum Side {
 }
 
 pub(super) trait Work: Send + 'static {
+    const IS_SOCKET: bool = false;
+
     /// Whether managed work is to be cut, now that a hand-over has waited this long for it.
     fn is_due(&self, waited: Duration) -> bool;
 
@@ -109,8 +111,13 @@ impl<T: Work> Shared<T> {
 async fn manage<T: Work>(shared: &Weak<Shared<T>>, mut shard: Shard) -> Option<()> {
     let streams = shared.upgrade()?.streams.clone();
     let environment = &streams.environment;
+    let mut closes_sockets = streams.closes_sockets.subscribe();
     loop {
-        streams.draining(&shard).await;
+        tokio::select! {
+            biased;
+            () = streams.draining(&shard) => {}
+            _ = closes_sockets.wait_for(|closes| *closes), if T::IS_SOCKET => {}
+        }
         if shard.is_valid() {
             break;
         }

@@ -54,6 +54,8 @@ pub(crate) struct Streams {
     pub(crate) is_managed: bool,
     /// Completes when the node begins to leave, or has stopped.
     leaving: Shared<BoxFuture<'static, ()>>,
+    /// Whether [`Sharded::close_sockets`](crate::Sharded::close_sockets) was called.
+    pub(crate) closes_sockets: tokio::sync::watch::Sender<bool>,
     alarm: Mutex<Alarm>,
     /// When the next client may learn that its stream has ended.
     next_close: Mutex<Time>,
@@ -77,6 +79,7 @@ impl Streams {
             node: cluster.watch(),
             environment: cluster.environment().clone(),
             is_managed,
+            closes_sockets: Default::default(),
             alarm: Mutex::default(),
             next_close: Mutex::default(),
             unlogged_cuts: AtomicUsize::new(0),

@@ -184,6 +184,8 @@ impl Connection {
 }
 
 impl Work for Connection {
+    const IS_SOCKET: bool = true;
+
     fn is_due(&self, waited: Duration) -> bool {
         self.protocol.get().is_some() && waited >= CLOSE_TIMEOUT
     }

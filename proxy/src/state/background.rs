@@ -7,13 +7,14 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk_http::EXECUTED;
 use funk_http::internal::identity::boxed;
-use funk_state::internal::blob::{Admission, Attempt, Failed};
+use funk_state::internal::blob::{Admission, Attempt, Failed, RejectedBy, Unhandled};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use percent_encoding::utf8_percent_encode;
 
 use super::fault::Fault;
+use super::rejections::{is_rejection, notice};
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
@@ -28,7 +29,7 @@ const LOST_WAIT: &str = "its wait was discarded by a rollback or an error; finis
 
 pub(super) enum Work {
     Timer(String),
-    Message(Bytes),
+    Message(Bytes, Option<RejectedBy>),
     Job(Arc<Attempt>),
 }
 
@@ -37,7 +38,7 @@ impl Work {
     fn caller(&self) -> &'static str {
         match self {
             Self::Timer(_) => "timer",
-            Self::Message(_) => "message",
+            Self::Message(..) => "message",
             Self::Job(_) => "job",
         }
     }
@@ -64,6 +65,25 @@ impl Program {
         admission: Admission,
         work: Work,
     ) -> Result<(), String> {
+        self.post_work(admission, work).await.map(drop)
+    }
+
+    pub(super) async fn post_message(
+        self: Arc<Self>,
+        admission: Admission,
+        body: Bytes,
+        by: Option<RejectedBy>,
+    ) -> Result<(), Unhandled> {
+        let posted = self.post_work(admission, Work::Message(body, by)).await;
+        posted.map_err(Unhandled::Failed)?.map_or(Ok(()), Err)
+    }
+
+    /// `Some` if the program has rejected a message.
+    async fn post_work(
+        &self,
+        admission: Admission,
+        work: Work,
+    ) -> Result<Option<Unhandled>, String> {
         let job = admission.job.clone();
         let fails = |how| job.iter().for_each(|job| job.fails(how));
         let (flag, path, (header, value), body) = match &work {
@@ -73,7 +93,7 @@ impl Program {
                 (TIMER, name.as_str()),
                 Bytes::new(),
             ),
-            Work::Message(body) => (
+            Work::Message(body, _) => (
                 "--inbox",
                 &self.inbox_path,
                 (CONTENT_TYPE, "application/octet-stream"),
@@ -90,7 +110,11 @@ impl Program {
         let (trace, body) = match &work {
             Work::Timer(name) => (Trace::load(entity, &trace::timer(name)).await, body),
             Work::Job(job) => (Trace::load(entity, &trace::job(&job.name)).await, body),
-            Work::Message(_) => Trace::unwrap(entity.kind(), body),
+            Work::Message(_, None) => Trace::unwrap(entity.kind(), body),
+            Work::Message(_, Some(by)) => {
+                let (trace, message) = Trace::unwrap(&by.kind, body);
+                (trace, notice(by, &message))
+            }
         };
         let path = path
             .as_deref()
@@ -140,6 +164,7 @@ impl Program {
             let content_type = attempt.response.headers().get(CONTENT_TYPE);
             let is_text =
                 content_type.is_some_and(|name| name.as_bytes().starts_with(b"text/plain"));
+            let is_rejected = matches!(work, Work::Message(..)) && is_rejection(&attempt.response);
             let mut body = attempt.response.into_body();
             while status.is_success()
                 && let Some(frame) = session.serve_until(body.frame()).await
@@ -149,14 +174,19 @@ impl Program {
             }
             let mut reason = String::new();
             if !status.is_success()
-                && (path == HANDLERS || (is_job && is_text))
+                && (path == HANDLERS || is_rejected || (is_job && is_text))
                 && let Some(Ok(frame)) = session.serve_until(body.frame()).await
             {
                 let mut text = frame.into_data().unwrap_or_default();
                 text.truncate(MAX_REASON_BYTES);
-                reason = format!(": {}", String::from_utf8_lossy(&text).trim());
+                reason = String::from_utf8_lossy(&text).trim().to_owned();
             }
-            session.check().map(|()| (session, status, reason))
+            if is_rejected {
+                session.accept_rejection();
+            }
+            session
+                .check()
+                .map(|()| (session, status, reason, is_rejected))
         };
         // Requests wait for a timer, and later messages for this one, even if it has not locked the key.
         let attempt = match is_job {
@@ -169,12 +199,16 @@ impl Program {
         if let Some(reason) = job.as_ref().and_then(|job| job.given_up()) {
             return Err(reason);
         }
-        let (mut session, status, reason) = attempt.map_err(|fault| fault.text)?;
+        let (mut session, status, reason, is_rejected) = attempt.map_err(|fault| fault.text)?;
+        if is_rejected {
+            return Ok(Some(Unhandled::Rejected(status.as_u16(), reason)));
+        }
         if !status.is_success() {
-            return Err(format!("POST {path} failed with {status}{reason}"));
+            let colon = if reason.is_empty() { "" } else { ": " };
+            return Err(format!("POST {path} failed with {status}{colon}{reason}"));
         }
         if job.as_ref().is_some_and(|job| job.is_suspended()) {
-            return Ok(());
+            return Ok(None);
         }
         // Locking removes a timer, and any commit consumes a message.
         let has_begun_wait = session.has_begun_wait;
@@ -194,7 +228,8 @@ impl Program {
         };
         let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));
         removed.map_err(|error| error.to_string())?;
-        session.succeed(None).await.map_err(|fault| fault.text)
+        session.succeed(None).await.map_err(|fault| fault.text)?;
+        Ok(None)
     }
 
     /// Posts an entity whose terms are not known. The program's response commits them.

@@ -10,9 +10,9 @@ use axum::response::Response as AxumResponse;
 use bytes::Bytes;
 use funk_http::internal::identity::boxed;
 use funk_http::internal::proxy::{HasKind, error_response};
-use funk_http::{Body, Shard};
+use funk_http::{Body, EXECUTED, Shard};
 use funk_state::Entities;
-use funk_state::internal::blob::{BlobRef, KindName};
+use funk_state::internal::blob::{BlobRef, DerivedCall, KindName};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -36,6 +36,12 @@ use crate::upstream::own_headers::ESCAPED;
 /// Between proxies: `KIND/KEY` of the entity whose lock the caller holds.
 const HELD: HeaderName = HeaderName::from_static("funk-held");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Request header: a derived key is to replace the `Idempotency-Key`, if there is one to derive (rule E28).
+const DERIVE: HeaderName = HeaderName::from_static("funk-derive");
+/// Request header: the id of the step that makes the call.
+const STEP: HeaderName = HeaderName::from_static("funk-step");
+/// Response header: this is the response of the target's handler, which a retry would run again.
+const HANDLED: HeaderName = HeaderName::from_static("funk-handled");
 
 /// On the owner: whether a request is a call.
 pub(super) fn is_call(head: &Parts) -> bool {
@@ -55,6 +61,8 @@ impl Program {
         let (kind, key) = (query.kind()?, Bytes::from(query.key()?));
         query.end()?;
         let idempotency_key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty());
+        let derives =
+            idempotency_key.is_none() || headers.get(DERIVE).is_some_and(|value| value == "true");
         // With one, the layer repeats the call on the next owner.
         let idempotency_key = idempotency_key.cloned().unwrap_or_else(|| {
             let random = format!("{:032x}", urls::new_token());
@@ -66,17 +74,29 @@ impl Program {
             .extension(HasKind);
         let (mut head, ()) = request.body(()).expect("it is valid").into_parts();
         kinds::add_header(&mut head.headers, &kind);
-        let mut _waits = None;
+        let (mut _waits, mut derived) = (None, None);
         if let Some(session) = session {
-            let reply = urls::call(&session, Operation::Calling(kind, key.clone())).await;
-            if let Reply::Calling(caller, trace, waits) = reply.ok_or_else(Fault::gone)?? {
+            let step = headers
+                .get(STEP)
+                .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+            let calling = Operation::Calling(kind.clone(), key.clone(), step);
+            let reply = urls::call(&session, calling).await;
+            if let Reply::Calling(caller, trace, waits, cause) = reply.ok_or_else(Fault::gone)?? {
                 let held = waits.is_some().then(|| held(&caller));
                 head.headers.extend(held.map(|held| (HELD, held)));
                 trace.add_to(&mut head.headers);
                 _waits = waits;
+                derived = cause
+                    .filter(|_| derives)
+                    .and_then(|cause| cause.next_call(kind.as_str(), &key, &body));
             }
         } else {
             Trace::of(headers).add_to(&mut head.headers);
+        }
+        if let Some(call) = &derived {
+            let value = HeaderValue::from_maybe_shared(call.idempotency_key());
+            head.headers
+                .insert(IDEMPOTENCY_KEY, value.expect("it is visible ASCII"));
         }
         let routed = self.routed.get().and_then(std::sync::Weak::upgrade);
         let routed = routed.ok_or_else(Fault::not_owner)?;
@@ -88,6 +108,12 @@ impl Program {
         let content_type = head.headers.get(CONTENT_TYPE).cloned();
         let headers = response.headers_mut();
         headers.extend(content_type.map(|value| (CONTENT_TYPE, value)));
+        let is_handled = !head.headers.contains_key(EXECUTED);
+        headers.extend(is_handled.then_some((HANDLED, HeaderValue::from_static("true"))));
+        // The proxy's own 409 is for a call whose reply is lost.
+        if is_handled || head.status == StatusCode::CONFLICT {
+            derived.into_iter().for_each(DerivedCall::answered);
+        }
         Ok(response)
     }
 

@@ -2,8 +2,12 @@
 //!
 //! A shard that drains gives out no new guards. So the guard of a socket is kept a little longer, and transactions outside a request
 //! borrow it. That is as safe as any request that is still running: the hand-over waits for the guard.
+//!
+//! A drain is short, and holds up the requests of all moving shards. So a proxy that stops closes its sockets before it leaves (rule E31).
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,36 +16,117 @@ use funk::{Epoch, ShardId};
 use funk_http::Shard;
 use tokio::sync::watch;
 
-/// How long a guard is kept after its last socket or transaction has ended.
+use super::slots::Slots;
+use crate::mutants::{Mutant, mutated};
+
+/// How long the next save is awaited after the last socket or transaction has ended.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long it is kept at most once its shard drains. The leader postpones a hand-over after 5 s.
-const MAX_DRAIN: Duration = Duration::from_secs(3);
+/// What each socket adds to that, because a program may handle all their closes before its first save.
+const IDLE_TIMEOUT_PER_SOCKET: Duration = Duration::from_millis(2);
+const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A program that saves begins its next transaction within this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a guard is kept at most once its shard drains. The node cancels it after 4.5 s.
+const MAX_DRAIN: Duration = Duration::from_secs(4);
+/// So many saves wait for a key's lock. The others wait before that, so that they cannot fill its queue.
+const SAVES_AT_LOCK: usize = 16;
+pub(super) const MAX_WAITING_SAVES: usize = 65_536;
 
-/// Keeps a guard while it exists.
-pub(super) type Use = watch::Receiver<()>;
+/// Keeps a guard, and a proxy that stops, while it exists.
+pub(super) type Use = [watch::Receiver<()>; 2];
 
-struct Kept {
-    shard: Shard,
-    /// Each use is a receiver.
-    uses: watch::Sender<()>,
-    /// Counts the uses that have begun.
-    begun: u64,
+/// The sockets and transactions of a shard, or of all shards.
+#[derive(Default)]
+struct Activity {
+    /// Each that is open has a receiver.
+    open: watch::Sender<()>,
+    begun: AtomicUsize,
+    most_open: AtomicUsize,
 }
 
-impl Kept {
-    fn begin_use(&mut self) -> Use {
-        self.begun += 1;
-        self.uses.subscribe()
+impl Activity {
+    fn begin_use(&self) -> watch::Receiver<()> {
+        self.begun.fetch_add(1, Relaxed);
+        self.most_open
+            .fetch_max(self.open.receiver_count(), Relaxed);
+        self.open.subscribe()
+    }
+
+    /// Whether none is open now, and none begins for this long.
+    async fn stays_idle(&self, duration: Duration) -> bool {
+        let begun = self.begun.load(Relaxed);
+        if !self.open.is_closed() {
+            return false;
+        }
+        // In steps, so that the last save is followed by one timeout and not by two.
+        for _ in 0..duration.as_millis() / BUSY_INTERVAL.as_millis() {
+            Environment::current().sleep(BUSY_INTERVAL).await;
+            if self.begun.load(Relaxed) != begun {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn idle(&self) {
+        loop {
+            self.open.closed().await;
+            let timeout =
+                IDLE_TIMEOUT + IDLE_TIMEOUT_PER_SOCKET * self.most_open.load(Relaxed) as u32;
+            if self.stays_idle(timeout.min(MAX_IDLE_TIMEOUT)).await {
+                return;
+            }
+        }
+    }
+
+    /// Warns, unless only the idle timeout was cut short.
+    async fn give_up(&self, waited: Duration, advice: &str) {
+        if !self.stays_idle(BUSY_INTERVAL).await {
+            tracing::warn!(
+                ?waited,
+                still_open = self.open.receiver_count(),
+                "gave up waiting for the saves of closed WebSockets, and further ones will fail; {advice}"
+            );
+        }
     }
 }
 
+struct Kept {
+    shard: Shard,
+    activity: Arc<Activity>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Stage {
+    #[default]
+    Serving,
+    /// The proxy is about to leave, and has closed its sockets.
+    Saving,
+    Leaving,
+}
+
 /// A guard of each shard that has WebSockets.
-#[derive(Default)]
-pub(super) struct SocketGuards(Mutex<BTreeMap<(ShardId, Epoch), Kept>>);
+pub(super) struct SocketGuards {
+    pub(super) turns: Arc<Slots>,
+    kept: Mutex<BTreeMap<(ShardId, Epoch), Kept>>,
+    activity: Activity,
+    stage: watch::Sender<Stage>,
+}
+
+impl Default for SocketGuards {
+    fn default() -> Self {
+        Self {
+            turns: Slots::with_queue(SAVES_AT_LOCK, MAX_WAITING_SAVES),
+            kept: Mutex::default(),
+            activity: Activity::default(),
+            stage: watch::Sender::default(),
+        }
+    }
+}
 
 impl SocketGuards {
     fn kept(&self) -> MutexGuard<'_, BTreeMap<(ShardId, Epoch), Kept>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes a socket, which is open until the result is dropped.
@@ -49,36 +134,64 @@ impl SocketGuards {
         let mut all = self.kept();
         let kept = all.entry((shard.shard(), shard.epoch()));
         let kept = kept.or_insert_with(|| {
-            let uses = watch::Sender::new(());
-            Environment::current().spawn(self.clone().keep(shard.clone(), uses.clone()));
+            let activity = Arc::<Activity>::default();
+            Environment::current().spawn(self.clone().keep(shard.clone(), activity.clone()));
             Kept {
                 shard: shard.clone(),
-                uses,
-                begun: 0,
+                activity,
             }
         });
-        kept.begin_use()
+        [&*kept.activity, &self.activity].map(Activity::begin_use)
     }
 
     /// The guard of a shard whose sockets are open or have just closed, for a transaction.
     pub(super) fn borrow(&self, shard: ShardId) -> Option<(Shard, Use)> {
-        let mut all = self.kept();
-        let epochs = all.range_mut((shard, Epoch(0))..=(shard, Epoch(u64::MAX)));
-        let kept = epochs
-            .map(|(_, kept)| kept)
-            .find(|kept| kept.shard.is_valid())?;
-        Some((kept.shard.clone(), kept.begin_use()))
+        let all = self.kept();
+        let mut epochs = all.range((shard, Epoch(0))..=(shard, Epoch(u64::MAX)));
+        let (_, kept) = epochs.next_back()?;
+        Some((
+            kept.shard.clone(),
+            [&*kept.activity, &self.activity].map(Activity::begin_use),
+        ))
     }
 
-    async fn keep(self: Arc<Self>, mut shard: Shard, uses: watch::Sender<()>) {
+    pub(super) fn awaits_saves(&self) -> bool {
+        *self.stage.borrow() == Stage::Saving
+    }
+
+    /// Before the node leaves: has the sockets closed, and waits while the program saves. Unlike a drain, that delays no request.
+    pub(super) async fn await_saves(&self, close_sockets: impl FnOnce(), timeout: Duration) {
+        if self.kept().is_empty() || mutated(Mutant::LeavesBeforeSaves) {
+            return;
+        }
+        let (activity, environment) = (&self.activity, Environment::current());
+        activity
+            .most_open
+            .store(activity.open.receiver_count(), Relaxed);
+        self.stage.send_replace(Stage::Saving);
+        close_sockets();
+        if environment
+            .timeout(timeout, activity.idle())
+            .await
+            .is_none()
+        {
+            activity.give_up(timeout, "raise --shutdown-timeout").await;
+        }
+        self.stage.send_replace(Stage::Leaving);
+    }
+
+    async fn keep(self: Arc<Self>, mut shard: Shard, activity: Arc<Activity>) {
+        let mut stage = self.stage.subscribe();
         let id = (shard.shard(), shard.epoch());
         loop {
             let is_expired = tokio::select! {
-                () = self.remove_when_idle(id, &uses) => return,
+                () = self.remove_when_idle(id, &activity) => return,
+                _ = stage.wait_for(|stage| *stage == Stage::Leaving) => false,
                 () = shard.ended() => true,
                 () = async {
                     shard.draining().await;
                     Environment::current().sleep(MAX_DRAIN).await;
+                    activity.give_up(MAX_DRAIN, "their shard has to move").await;
                 } => false,
             };
             // A socket outlasts a lease that returns under the same epoch.
@@ -96,13 +209,12 @@ impl SocketGuards {
         }
     }
 
-    async fn remove_when_idle(&self, id: (ShardId, Epoch), uses: &watch::Sender<()>) {
+    async fn remove_when_idle(&self, id: (ShardId, Epoch), activity: &Activity) {
         loop {
-            uses.closed().await;
-            let begun = self.kept().get(&id).map(|kept| kept.begun);
-            Environment::current().sleep(IDLE_TIMEOUT).await;
+            activity.idle().await;
             let mut all = self.kept();
-            if uses.is_closed() && all.get(&id).map(|kept| kept.begun) == begun {
+            // The program may save one shard after the other.
+            if activity.open.is_closed() && !self.awaits_saves() {
                 all.remove(&id);
                 return;
             }

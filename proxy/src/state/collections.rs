@@ -78,9 +78,13 @@ pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<R
         Change::Trim(name, index) => log(&name).trim(blob, index),
         Change::KeepLast(name, count) => log(&name).keep_last(blob, count),
         Change::ClearLog(name) => log(&name).clear(blob),
-        Change::Send(kind, key, message, delay) => {
-            blob.send(&kind, &key, trace.wrap(&kind, message), delay)
-        }
+        Change::Send {
+            kind,
+            key,
+            message,
+            delay,
+            notifies,
+        } => blob.send(&kind, &key, trace.wrap(&kind, message), delay, notifies),
         Change::Expiry(at) => blob.set_expiry(at),
         Change::EnsureJob(name, _) if blob.has_job(&name) => {}
         Change::StartJob(name, policy) | Change::EnsureJob(name, policy) => {

@@ -25,7 +25,7 @@ use super::protocol::MAX_BATCH_BYTES;
 use super::reply::Reply;
 use super::schedules::{check_schedule, set_schedule};
 use super::urls::{Urls, call};
-use super::waits;
+use super::{tail, waits};
 
 /// How long a connection beyond the budget of files may take to send its request and get the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,7 +103,9 @@ async fn respond(
             return page.map_or_else(failure, Reply::into_response);
         }
         ("GET", "/wait", _) => {
-            let entries = Box::pin(waits::entries(&outside.client, query)).await;
+            let session = session.map(|(session, _)| session);
+            let entries = tail::entries(&outside.client, session, query, &parts.headers);
+            let entries = Box::pin(entries).await;
             return entries.map_or_else(failure, Reply::into_response);
         }
         ("GET", "/result", _) => {
@@ -146,7 +148,8 @@ async fn respond(
         session.closed().await;
         return gone();
     }
-    let is_batch = is_post && target == "/batch";
+    let is_submit = is_post && path == "/submit";
+    let is_batch = is_submit || (is_post && target == "/batch");
     let operation = match read(
         body,
         if is_batch {
@@ -162,7 +165,14 @@ async fn respond(
         body => body
             .and_then(|body| handlers.operation(parts.method.as_str(), target, body, urls.now())),
     };
-    let result = call(&session, operation.unwrap_or_else(Operation::Fail)).await;
+    let result = match operation.unwrap_or_else(Operation::Fail) {
+        Operation::Batch(changes) if is_submit => {
+            return Box::pin(outside.submit(session, changes, query))
+                .await
+                .unwrap_or_else(failure);
+        }
+        operation => call(&session, operation).await,
+    };
     result.map_or_else(gone, |result| {
         result.map_or_else(failure, Reply::into_response)
     })

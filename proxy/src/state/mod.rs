@@ -15,9 +15,11 @@
 //! | [`background`] | posts timers, messages, jobs and requests for terms |
 //! | [`pace`] | decides when they may start |
 //! | [`trace`] | their trace context |
-//! | [`calls`] | calls between entities |
-//! | [`waits`] | waits for a commit, or for a log to grow |
+//! | [`rejections`] | rejections of messages |
+//! | [`calls`], [`causes`] | calls between entities, and what their keys are derived from |
+//! | [`waits`], [`tail`] | wait for a commit or a job, and for a log to grow |
 //! | [`outside`] | transactions outside any request |
+//! | [`unsaved`] | lets those share commits |
 //! | [`closing`] | lets those save when a hand-over closes WebSockets |
 //! | [`slots`] | limits one key's requests in the program |
 //! | [`serial`] | `--one-at-a-time` |
@@ -25,6 +27,7 @@
 
 mod background;
 mod calls;
+mod causes;
 mod closing;
 mod collections;
 mod detached;
@@ -39,6 +42,7 @@ mod outside;
 mod pace;
 mod protocol;
 mod query;
+mod rejections;
 mod reply;
 mod request;
 mod schedules;
@@ -47,7 +51,9 @@ mod session;
 mod slots;
 mod steps;
 mod store;
+mod tail;
 mod trace;
+mod unsaved;
 mod urls;
 mod waits;
 
@@ -99,6 +105,8 @@ const JOB: HeaderName = HeaderName::from_static("funk-job");
 const FAILURE: HeaderName = HeaderName::from_static("funk-failure");
 /// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
+/// On the state URL: where a reader is in a log, and which entity it stays with.
+const CURSOR: HeaderName = HeaderName::from_static("funk-cursor");
 /// Response header: a batch of operations.
 const CHANGES: HeaderName = HeaderName::from_static("funk-changes");
 
@@ -255,6 +263,7 @@ impl State {
         let handlers = Handlers {
             timers: arguments.timer.is_some(),
             messages: arguments.inbox.is_some(),
+            notices: arguments.inbox.is_some(),
             jobs: arguments.job.is_some(),
         };
         let (urls, listener) = Urls::bind(handlers, files).await?;
@@ -296,8 +305,8 @@ impl State {
             .blobs(Arc::new(move |timer, name| {
                 Box::pin(timers.clone().post(timer, Work::Timer(name)))
             }))
-            .blob_inbox(Arc::new(move |message, body| {
-                Box::pin(messages.clone().post(message, Work::Message(body)))
+            .blob_inbox(Arc::new(move |message, body, by| {
+                Box::pin(messages.clone().post_message(message, body, by))
             }))
             .blob_jobs(Arc::new(move |job, attempt| {
                 Box::pin(jobs.clone().post(job, Work::Job(attempt)))
@@ -338,6 +347,14 @@ impl State {
                 .program
                 .routed
                 .get_or_init(|| Arc::downgrade(routed));
+        }
+    }
+
+    /// Has the WebSockets closed if the program may save then, and waits while it does.
+    pub(crate) async fn await_saves(&self, close_sockets: impl FnOnce(), timeout: Duration) {
+        if let Mode::Durable(durable) = &self.mode {
+            let guards = &durable.program.socket_guards;
+            guards.await_saves(close_sockets, timeout).await;
         }
     }
 

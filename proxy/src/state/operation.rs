@@ -34,11 +34,50 @@ pub(super) enum Operation {
     Pending(bool),
     /// The program will ask for the outcome of the next commit.
     KeepOutcome,
-    /// The program is about to call this entity.
-    Calling(KindName, Bytes),
+    /// The program is about to call this entity, perhaps in the step with this id.
+    Calling(KindName, Bytes, Option<String>),
+    /// The program is about to follow a log of this entity.
+    Following(KindName, Bytes),
     Batch(Vec<Operation>),
+    /// A batch whose replies the program does not get.
+    Submit(Vec<Operation>),
     /// The program's request was invalid.
     Fail(Fault),
+}
+
+impl Operation {
+    /// Whether the program gets no reply to these operations before their transaction is durable.
+    pub(super) fn withholds_replies(&self) -> bool {
+        match self {
+            Self::Batch(all) => {
+                matches!(all.last(), Some(Self::Commit))
+                    && !all.iter().any(|one| matches!(one, Self::Rollback))
+            }
+            other => matches!(other, Self::Submit(_)),
+        }
+    }
+
+    pub(super) fn needs_lock(&self) -> bool {
+        use Operation::*;
+        self.reveals_state()
+            || matches!(
+                self,
+                Put(_) | Delete | SetTimer(..) | RepeatTimer(..) | CancelTimer(_) | Change(_)
+            )
+    }
+
+    /// Whether its reply shows something of the locked entity (rule E30).
+    pub(super) fn reveals_state(&self) -> bool {
+        use Operation::*;
+        match self {
+            Get | GetTimer(_) | GetExpiry | GetTerms(_) | GetJob(_) | Read(_) | Step(_)
+            | Job(..) => true,
+            Change(change) => matches!(change, self::Change::Append(..)),
+            Put(_) | Delete | SetTimer(..) | RepeatTimer(..) | CancelTimer(_) | Snapshot(_)
+            | Commit | Rollback | Pending(_) | KeepOutcome | Calling(..) | Following(..)
+            | Batch(_) | Submit(_) | Fail(_) => false,
+        }
+    }
 }
 
 /// Each with the name of its collection.
@@ -60,7 +99,14 @@ pub(super) enum Change {
     Trim(String, u64),
     KeepLast(String, u64),
     ClearLog(String),
-    Send(KindName, Vec<u8>, Bytes, Duration),
+    Send {
+        kind: KindName,
+        key: Vec<u8>,
+        message: Bytes,
+        delay: Duration,
+        /// Whether the sender is told of a rejection.
+        notifies: bool,
+    },
     Expiry(Option<Duration>),
     StartJob(String, Option<RetryPolicy>),
     /// Starts a job unless it is running.

@@ -29,6 +29,8 @@ const TIMER_USAGE: &str = "give the time as ?after=SECONDS, ?at=SECONDS since 19
 pub(super) struct Handlers {
     pub(super) timers: bool,
     pub(super) messages: bool,
+    /// Whether the entity itself can get messages.
+    pub(super) notices: bool,
     pub(super) jobs: bool,
 }
 
@@ -75,6 +77,7 @@ impl Handlers {
     pub(super) const ALL: Self = Self {
         timers: true,
         messages: true,
+        notices: true,
         jobs: true,
     };
 
@@ -84,6 +87,7 @@ impl Handlers {
         Self {
             timers: self.timers || is_named,
             jobs: self.jobs || is_named,
+            notices: self.notices || is_named,
             ..self
         }
     }
@@ -193,7 +197,18 @@ impl Handlers {
                 )?;
                 let delay = duration(query.raw("after").unwrap_or("0"))
                     .ok_or_else(|| Fault::invalid("`after` must be seconds"))?;
-                Change::Send(kind, query.key()?, body, delay)
+                let notifies = query.parse("notify")? == Some(true);
+                require(
+                    self.notices || !notifies,
+                    "`notify` needs `funk proxy --inbox PATH`",
+                )?;
+                Change::Send {
+                    kind,
+                    key: query.key()?,
+                    message: body,
+                    delay,
+                    notifies,
+                }
             }
             ("DELETE", ["expiry"]) => Change::Expiry(None),
             ("PUT", ["jobs", job]) => {

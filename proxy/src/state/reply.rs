@@ -1,10 +1,12 @@
 //! [`Reply`]: the result of an operation, and the response that it becomes.
 
+use std::sync::Arc;
+
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::Position;
-use funk_state::internal::blob::{BlobRef, Calling};
+use funk_state::internal::blob::{Begun, BlobRef, Calling, Cause};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::percent_encode;
@@ -21,8 +23,10 @@ pub(super) enum Reply {
     /// Another success than 200 and 204, with its text.
     Status(StatusCode, String),
     Batch(Vec<Reply>),
-    /// The caller, and its mark as waiting if it holds the lock. The program does not see this.
-    Calling(BlobRef, Trace, Option<Calling>),
+    /// The caller, its mark as waiting if it holds the lock, and why it runs. The program sees neither this nor the next.
+    Calling(BlobRef, Trace, Option<Calling>, Option<Arc<Cause>>),
+    /// When the program has last seen the entity whose log it follows.
+    Seen(Begun),
 }
 
 /// Adds a value to a JSON object.
@@ -50,7 +54,7 @@ impl Reply {
 
     fn in_batch(&self) -> Value {
         match self {
-            Self::Done | Self::Calling(..) => json!({"status": 204}),
+            Self::Done | Self::Calling(..) | Self::Seen(_) => json!({"status": 204}),
             Self::Appended(position) => json!({"status": 204, "id": position.to_string()}),
             Self::Value(None) => json!({"status": 404}),
             Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
@@ -64,7 +68,9 @@ impl Reply {
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
         match self {
-            Self::Done | Self::Calling(..) => StatusCode::NO_CONTENT.into_response(),
+            Self::Done | Self::Calling(..) | Self::Seen(_) => {
+                StatusCode::NO_CONTENT.into_response()
+            }
             Self::Appended(position) => {
                 (StatusCode::NO_CONTENT, [("funk-id", position.to_string())]).into_response()
             }

@@ -27,7 +27,7 @@ use super::detached::detached;
 use super::fault::Fault;
 use super::operation::Operation;
 use super::session::{Phase, Session};
-use super::slots::{Slot, Slots};
+use super::slots::{Slot, Slots, slot_key};
 use super::trace::Trace;
 use super::urls::{self, Call, Urls};
 use super::{CHANGES, STATE, VALUE};
@@ -80,7 +80,7 @@ pub(super) struct Attempt {
     /// Completes when the last clone of `lifetime` is dropped.
     ended: oneshot::Receiver<()>,
     /// Set if the connection is upgraded.
-    socket: Option<super::closing::Use>,
+    socket: Option<(Arc<SocketGuards>, super::closing::Use)>,
 }
 
 impl Program {
@@ -230,7 +230,7 @@ impl Program {
         session.trace = Trace::of(request.headers());
         let is_for_sdk = request.uri().path() == HANDLERS;
         let is_grpc = is_grpc(request.headers());
-        let begun = session.begin();
+        let begun = session.seen;
         let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();
         if delivery != Delivery::Url
             && let Some(value) = Box::pin(session.prefetch(delivery == Delivery::Pipelined)).await
@@ -248,7 +248,8 @@ impl Program {
         begun.stamp(response.headers_mut());
         kinds::bind_follower(&mut response, session.kind());
         let upgraded = shard.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        let socket = upgraded.map(|shard| self.socket_guards.open(&shard));
+        let socket =
+            upgraded.map(|shard| (self.socket_guards.clone(), self.socket_guards.open(&shard)));
         let changes: Vec<_> = response
             .headers()
             .get_all(CHANGES)
@@ -275,11 +276,6 @@ impl Program {
             socket,
         }
     }
-}
-
-/// No kind has a slash, so each entity has slots of its own.
-fn slot_key(kind: &KindName, key: &[u8]) -> Bytes {
-    [kind.as_str().as_bytes(), b"/", key].concat().into()
 }
 
 /// Does nothing if the head would become too large, by the count of HTTP/2 and with the key percent-encoded.
@@ -364,13 +360,14 @@ impl Attempt {
             session: Some((session.url.sender.clone(), self.lifetime)),
         };
         session.phase = Phase::Stream;
-        session.is_upgraded = is_upgrade;
+        let (guards, socket) = self.socket.unzip();
+        session.socket_guards = guards;
         Environment::current().spawn(async move {
             if let Some(call) = call {
                 session.serve(call).await;
             }
             session.serve_until(self.ended).await.ok();
-            drop(self.socket);
+            drop(socket);
             if is_upgrade {
                 session.linger().await;
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,22 +11,26 @@ use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
 use funk_http::Shard;
-use funk_state::internal::blob::{Admission, Blob, Failed, KindName, Upload};
+use funk_state::internal::blob::{Admission, Begun, Blob, Failed, KindName, Upload};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
 use http::StatusCode;
 use tokio::sync::oneshot;
 
+use super::causes::Causes;
+use super::closing::{MAX_WAITING_SAVES, SocketGuards, Use};
 use super::collections::{self, hash};
 use super::fault::Fault;
 use super::operation::{Change, Operation, Read, Step};
 use super::protocol::version;
 use super::reply::Reply;
+use super::slots::slot_key;
 use super::trace::{self, Trace};
+use super::unsaved::Unsaved;
 use super::urls::{Call, Url};
 use crate::mutants::{Mutant, mutated};
 
-/// How long the program of a WebSocket can still begin transactions once its shard drains.
+/// How long a transaction outside a request keeps its guard without locking, once its shard drains.
 const DRAIN_GRACE: Duration = Duration::from_millis(500);
 /// How long the URL of a closed WebSocket waits for its next use.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,8 +65,19 @@ pub(super) struct Session {
     pub(super) has_committed: bool,
     /// Whether a job was told to wait, so that its success no longer means that it has ended (rule W2).
     pub(super) has_begun_wait: bool,
-    /// An upgraded connection keeps its session until the program closes it, which a hand-over must not wait for.
-    pub(super) is_upgraded: bool,
+    /// Set for a WebSocket, and outside a request. Such transactions hold a hand-over, and share commits (rule E30).
+    pub(super) socket_guards: Option<Arc<SocketGuards>>,
+    /// Whether they may also read what is not durable yet.
+    pub(super) is_pipelined: bool,
+    /// When the program has last seen its entity (rule E24).
+    pub(super) seen: Begun,
+    is_outside: bool,
+    /// Whether the replies to the present batch leave only after its commit, if at all.
+    withholds_replies: bool,
+    unsaved: Unsaved,
+    /// Holds a hand-over during a WebSocket's transaction.
+    saving: Option<Use>,
+    causes: Causes,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
@@ -101,7 +117,14 @@ impl Session {
             phase: Phase::Request,
             has_committed: false,
             has_begun_wait: false,
-            is_upgraded: false,
+            socket_guards: None,
+            is_pipelined: false,
+            seen: admission.entity.begin(),
+            is_outside: false,
+            withholds_replies: false,
+            unsaved: Unsaved::default(),
+            saving: None,
+            causes: Causes::default(),
             upload: None,
             pending: None,
             trace: Trace::default(),
@@ -127,10 +150,6 @@ impl Session {
 
     pub(super) fn kind(&self) -> &KindName {
         self.admission.entity.kind()
-    }
-
-    pub(super) fn begin(&self) -> funk_state::internal::blob::Begun {
-        self.admission.entity.begin()
     }
 
     pub(super) fn entity_key_bytes(&self) -> usize {
@@ -183,10 +202,14 @@ impl Session {
     pub(super) async fn linger(mut self) {
         let environment = self.environment.clone();
         let until = environment.now() + MAX_LINGER;
-        while environment.now() < until
-            && let Some(call) = environment.timeout(LINGER_IDLE_TIMEOUT, self.next()).await
-        {
-            self.serve(call).await;
+        let guards = self.socket_guards.clone();
+        let awaits_saves = || guards.as_ref().is_some_and(|guards| guards.awaits_saves());
+        while environment.now() < until || awaits_saves() {
+            match environment.timeout(LINGER_IDLE_TIMEOUT, self.next()).await {
+                Some(call) => self.serve(call).await,
+                None if awaits_saves() => {}
+                None => break,
+            }
         }
         if self.is_locked() {
             tracing::warn!(
@@ -199,7 +222,7 @@ impl Session {
 
     /// Serves a URL that belongs to no request.
     pub(super) async fn serve_one_transaction(mut self) {
-        (self.phase, self.is_upgraded) = (Phase::Stream, true);
+        (self.phase, self.is_outside) = (Phase::Stream, true);
         let environment = self.environment.clone();
         while !self.has_ended
             && let Some(call) = environment.timeout(self.lock_timeout, self.next()).await
@@ -225,12 +248,16 @@ impl Session {
     /// Waits for an operation. Meanwhile it releases the lock and the guard when they expire. Cancel safe.
     pub(super) async fn next(&mut self) -> Call {
         loop {
+            // An idle socket needs no guard of its own, which would wake it at each renewal of the lease.
+            if self.socket_guards.is_some() && !self.is_outside && !self.is_locked() {
+                (self.shard, self.saving) = (None, None);
+            }
             let until = match &self.transaction {
                 Transaction::Open(_, until) => Some(self.environment.sleep_until(*until)),
                 _ => None,
             };
             let ended = self.shard.as_ref().map(|shard| shard.ended());
-            let awaits_drain = self.is_upgraded && self.grace_until.is_none();
+            let awaits_drain = self.is_outside && self.grace_until.is_none();
             let draining = self.shard.as_ref().filter(|_| awaits_drain);
             let grace = self.grace_until.filter(|_| !self.is_locked());
             let grace = grace.map(|until| self.environment.sleep_until(until));
@@ -278,8 +305,30 @@ impl Session {
         operation: Operation,
         cancelled: impl Future<Output = ()>,
     ) -> Option<Result<Reply, Fault>> {
-        let Operation::Batch(operations) = operation else {
-            return self.run_one(operation, Some(cancelled)).await;
+        self.withholds_replies = operation.withholds_replies();
+        let operations = match operation {
+            Operation::Following(kind, key) => {
+                return Some(Ok(
+                    match kind == *self.kind() && key == self.admission.entity.key() {
+                        true => Reply::Seen(self.seen),
+                        false => Reply::Done,
+                    },
+                ));
+            }
+            // Here, so that it does not fail the transaction.
+            Operation::Calling(.., Some(step))
+                if self.admission.job.is_some() && !self.causes.has_step(&step) =>
+            {
+                let text = "`funk-step` must be the id of a step that has begun at this URL";
+                return Some(Err(Fault::invalid(text)));
+            }
+            // It can begin a transaction for any key, which only the secret URL allows.
+            Operation::Submit(_) if !self.is_outside => {
+                let text = "only a transaction outside a request can be submitted; use URL/commit";
+                vec![Operation::Fail(Fault::invalid(text))]
+            }
+            Operation::Batch(operations) | Operation::Submit(operations) => operations,
+            operation => return self.run_one(operation, Some(cancelled)).await,
         };
         let (mut replies, mut bytes, mut cancelled) = (Vec::new(), 0, Some(cancelled));
         for mut operation in operations {
@@ -309,11 +358,20 @@ impl Session {
         let is_end = is_commit || matches!(operation, Operation::Rollback);
         // Writes wait only before they change anything, so cancelling them has no effect. The others release the lock.
         let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
-        let result = tokio::select! {
+        let mut result = tokio::select! {
             biased;
             () = or_never(cancelled), if is_cancellable => return None,
             result = self.guarded(operation) => result,
         };
+        // An error may reveal what was loaded. That of a commit has waited already, and may say that its outcome is unknown.
+        if result.is_err()
+            && !is_commit
+            && self.socket_guards.is_some()
+            && let Some(shard) = &self.shard
+            && let Some(Err(lost)) = Box::pin(shard.run(self.unsaved.settle())).await
+        {
+            result = Err(lost.into());
+        }
         if let Err(fault) = &result {
             self.transaction = match is_end && self.phase == Phase::Stream {
                 true => Transaction::Idle,
@@ -324,6 +382,7 @@ impl Session {
         if is_end && !self.is_locked() {
             (self.known, self.has_ended) = (None, true);
             self.known_rows.clear();
+            self.unsaved = Unsaved::default();
             self.expects_changes = false;
             self.report_outcome(is_commit && result.is_ok());
         }
@@ -344,6 +403,14 @@ impl Session {
             }
             _ => self.check()?,
         }
+        let _turn = match &self.socket_guards {
+            Some(guards) if !self.is_locked() && operation.needs_lock() => {
+                let key = slot_key(self.kind(), self.admission.entity.key());
+                let turn = Box::pin(guards.turns.acquire(&key)).await;
+                Some(turn.map_err(|_| Fault::too_many_transactions(MAX_WAITING_SAVES))?)
+            }
+            _ => None,
+        };
         let renewed = || {
             let guard = self.admission.entity.guard()?;
             Some(funk_http::internal::proxy::shard(
@@ -351,7 +418,13 @@ impl Session {
                 self.admission.entity.key().clone(),
             ))
         };
-        let shard = self.shard.clone().or_else(renewed);
+        let (entity, guards) = (&self.admission.entity, self.socket_guards.as_ref());
+        let (borrowed, saving) = guards
+            .and_then(|guards| guards.borrow(entity.shard()))
+            .unzip();
+        let borrowed = borrowed.filter(|shard| shard.epoch() == entity.epoch());
+        let shard = self.shard.clone().or_else(renewed).or(borrowed);
+        self.saving = saving.filter(|_| !self.is_outside);
         let shard = shard.ok_or_else(Fault::not_owner)?;
         self.shard = shard.resumed().await.then(|| shard.clone());
         if self.shard.is_none() {
@@ -365,6 +438,15 @@ impl Session {
     }
 
     async fn apply(&mut self, operation: Operation) -> Result<Reply, Fault> {
+        let may_be_unsaved =
+            self.is_pipelined || self.withholds_replies || mutated(Mutant::SaveReadsUnsaved);
+        if self.socket_guards.is_some() && operation.reveals_state() && !may_be_unsaved {
+            self.lock().await?;
+            if let Transaction::Open(blob, _) = &self.transaction {
+                let entity = &self.admission.entity;
+                Box::pin(self.unsaved.settle_for(&operation, entity, blob)).await?;
+            }
+        }
         match operation {
             Operation::Get => {
                 let blob = self.lock().await?;
@@ -391,6 +473,7 @@ impl Session {
                 return Ok(reply.map_err(|error| self.admission.excuse(error))?);
             }
             Operation::Snapshot(read) => {
+                self.seen = self.admission.entity.begin();
                 let excuse = |error| self.admission.excuse(error);
                 let snapshot = Box::pin(self.admission.entity.snapshot())
                     .await
@@ -402,7 +485,9 @@ impl Session {
                     None => Reply::Value(snapshot.value()),
                 });
             }
-            Operation::Batch(_) => unreachable!("no batch contains another"),
+            Operation::Batch(_) | Operation::Submit(_) | Operation::Following(..) => {
+                unreachable!("no batch contains these")
+            }
             Operation::Put(value) => self.write(Some(value)).await?,
             Operation::Delete => self.write(None).await?,
             Operation::SetTimer(name, due) => {
@@ -426,7 +511,9 @@ impl Session {
             Operation::KeepOutcome => {
                 self.outcome.get_or_insert_with(|| self.url.keep_outcome());
             }
-            Operation::Calling(kind, key) => {
+            Operation::Calling(kind, key, step) => {
+                self.unsaved.settle().await?;
+                let cause = Box::pin(self.causes.of_call(&self.admission, step.as_deref())).await?;
                 let waits = match &self.transaction {
                     Transaction::Open(blob, _) => Some(blob.begin_call(&kind, &key)?),
                     _ => None,
@@ -435,6 +522,7 @@ impl Session {
                     self.admission.entity.clone(),
                     self.trace.clone(),
                     waits,
+                    cause,
                 ));
             }
             Operation::Commit | Operation::Rollback if self.phase == Phase::Single => {
@@ -451,6 +539,8 @@ impl Session {
                             .map_err(|error| self.admission.excuse(error))?;
                     }
                     self.admission.commit(blob).await?;
+                    // A transaction that has changed nothing has not waited for these.
+                    self.unsaved.settle().await?;
                 }
             }
             Operation::Rollback => self.transaction = Transaction::Idle,
@@ -489,6 +579,9 @@ impl Session {
         let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
         let reply = step.apply(self.lock().await?, &job).await;
         let reply = reply.map_err(|error| self.admission.excuse(error))?;
+        if let Reply::Status(StatusCode::CREATED, id) = &reply {
+            self.causes.restart_step(id);
+        }
         let begins_wait =
             matches!(reply, Reply::Status(StatusCode::ACCEPTED, _)) && !job.is_suspended();
         self.has_begun_wait |= begins_wait;
@@ -536,11 +629,13 @@ impl Session {
             upload.read_ahead().await;
         }
         if !self.is_locked() {
-            let blob = self
-                .admission
-                .lock(self.is_early)
-                .await?
-                .ok_or_else(Fault::obsolete)?;
+            let shares_commits = self.socket_guards.is_some();
+            let blob = self.admission.lock(self.is_early || shares_commits).await?;
+            let blob = blob.ok_or_else(Fault::obsolete)?;
+            if shares_commits {
+                self.unsaved = Unsaved::under(&blob);
+            }
+            self.seen = self.admission.entity.begin();
             let until = self.environment.now() + self.lock_timeout;
             self.transaction = Transaction::Open(Box::new(blob), until);
         }

@@ -5,15 +5,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use funk_http::internal::proxy::Failure;
+use funk_state::internal::blob::KindName;
 use funk_state::limits::MAX_WAITING;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Each key's free slots, and how many requests hold or await one.
 type Keys = BTreeMap<Bytes, (Arc<Semaphore>, usize)>;
 
+/// No kind has a slash, so each entity has slots of its own.
+pub(super) fn slot_key(kind: &KindName, key: &[u8]) -> Bytes {
+    [kind.as_str().as_bytes(), b"/", key].concat().into()
+}
+
 pub(super) struct Slots {
     keys: Mutex<Keys>,
     per_key: usize,
+    max_waiting: usize,
 }
 
 /// A request that holds or awaits a slot of its key.
@@ -35,8 +42,16 @@ impl Drop for Slot {
 
 impl Slots {
     pub(super) fn new(per_key: usize) -> Arc<Self> {
+        Self::with_queue(per_key, MAX_WAITING)
+    }
+
+    pub(super) fn with_queue(per_key: usize, max_waiting: usize) -> Arc<Self> {
         let keys = Mutex::default();
-        Arc::new(Self { keys, per_key })
+        Arc::new(Self {
+            keys,
+            per_key,
+            max_waiting,
+        })
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
@@ -49,8 +64,11 @@ impl Slots {
             let mut keys = self.keys();
             let unused = || (Arc::new(Semaphore::new(self.per_key)), 0);
             let (free, requests) = keys.entry(key.clone()).or_insert_with(unused);
-            if *requests >= self.per_key + MAX_WAITING {
-                let text = format!("{MAX_WAITING} requests are waiting for this key; retry later");
+            if *requests >= self.per_key + self.max_waiting {
+                let text = format!(
+                    "{} requests are waiting for this key; retry later",
+                    self.max_waiting
+                );
                 return Err(Failure::NotExecuted(text));
             }
             *requests += 1;

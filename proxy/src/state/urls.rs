@@ -24,6 +24,8 @@ use crate::files::Files;
 /// released SDKs for Python and TypeScript together accept no other path than 32 hexadecimal digits.
 const VERSION: u128 = 0xf000_0002;
 const RANDOM_BITS: u32 = 96;
+/// Connections that may wait to be accepted, if the system allows as many. All sockets of a room may save at once.
+const BACKLOG: i32 = 4_096;
 
 /// An operation on its way to the session of its URL.
 pub(super) struct Call {
@@ -88,6 +90,7 @@ impl Urls {
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed)?;
+        let _ = socket2::SockRef::from(&listener).listen(BACKLOG);
         let urls = Self {
             prefix: format!("http://{}/", listener.local_addr().map_err(failed)?),
             handlers,

@@ -1,4 +1,4 @@
-//! What the program can wait for beside its transaction: the commit of its response, the growth of a log, and the end of a job.
+//! What the program can wait for beside its transaction: the commit of its response, and the end of a job.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use funk::runtime::Environment;
 use funk_state::internal::blob::job_outcome;
-use funk_state::limits::MAX_READ_BYTES;
-use funk_state::{EntityClient, ErrorKind, JobOutcome, Start};
-use futures_util::{FutureExt, StreamExt};
+use funk_state::{EntityClient, JobOutcome};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use super::collections;
 use super::fault::Fault;
 use super::query::{Query, duration, name};
 use super::reply::{Reply, with_body};
@@ -21,7 +18,6 @@ use super::reply::{Reply, with_body};
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_WAIT: Duration = Duration::from_secs(20);
 const MAX_WAIT: Duration = Duration::from_secs(60);
-const MAX_ENTRIES: usize = 1_024;
 
 /// Asks for an outcome. The inner channel closes unless the commit is durable.
 type Inquiry = oneshot::Sender<oneshot::Sender<()>>;
@@ -60,7 +56,7 @@ impl Outcomes {
     }
 }
 
-fn timeout(query: &mut Query<'_>) -> Result<Duration, Fault> {
+pub(super) fn timeout(query: &mut Query<'_>) -> Result<Duration, Fault> {
     let timeout = query.raw("timeout").map_or(Some(DEFAULT_WAIT), duration);
     timeout
         .filter(|timeout| *timeout <= MAX_WAIT)
@@ -84,34 +80,4 @@ pub(super) async fn job_result(client: &EntityClient, query: &str) -> Result<Rep
         _ => json!({"state": "running"}),
     };
     Ok(Reply::Json(outcome.to_string()))
-}
-
-/// `GET URL/wait`: the durable entries after a position, as soon as there is one (rule E18).
-pub(super) async fn entries(client: &EntityClient, query: &str) -> Result<Reply, Fault> {
-    let mut query = Query::new(query)?;
-    let (kind, key) = (query.kind()?, query.key()?);
-    let log = String::from_utf8(query.bytes("log").unwrap_or_default()).unwrap_or_default();
-    let log = collections::log(&name(&log)?);
-    let start = query.parse("after")?.map_or(Start::First, Start::After);
-    let timeout = timeout(&mut query)?;
-    query.end()?;
-    let mut subscription = client
-        .subscribe(kind.as_str(), key, &log, start)
-        .filter(|entry| {
-            let error = entry.as_ref().err();
-            std::future::ready(error.is_none_or(|error| error.kind() != ErrorKind::Trimmed))
-        });
-    let environment = Environment::current();
-    let mut next = environment.timeout(timeout, subscription.next()).await;
-    let (mut entries, mut bytes) = (Vec::new(), 0);
-    while entries.len() < MAX_ENTRIES
-        && bytes < MAX_READ_BYTES
-        && let Some(Some(entry)) = next
-    {
-        let entry = entry?;
-        bytes += entry.value.len();
-        entries.push(collections::entry(&entry));
-        next = subscription.next().now_or_never();
-    }
-    Ok(Reply::Json(json!({"entries": entries}).to_string()))
 }

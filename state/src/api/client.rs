@@ -22,10 +22,16 @@ use crate::shell::service::publishing::NEWS_TIMEOUT;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_DEADLINE;
 use crate::wire::call_ids::CallIds;
+use crate::wire::causes::{Cause, DerivedCall};
 use crate::wire::{Call, FOLLOW_MESSAGE, Follow, Identity, SERVICE, decode_response, encode};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    /// The step whose action is running.
+    pub(super) static STEP: Arc<Cause>;
+}
 
 /// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
 ///
@@ -84,7 +90,8 @@ impl EntityClient {
 
     /// Sends a message to the entity with this key, of the kind that [handles](crate::Kind::on) the message.
     ///
-    /// The message takes effect once, even if the owner dies meanwhile.
+    /// The message takes effect once, even if the owner dies meanwhile. In a handler or a step that also holds if the caller runs
+    /// again, as for [`Entity::ask`](crate::Entity::ask).
     ///
     /// # Errors
     ///
@@ -101,6 +108,8 @@ impl EntityClient {
             message: crate::wire::message::encode_message(&message),
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
+            handler: Execution::current(),
+            step: STEP.try_with(Arc::clone).ok(),
         };
         Ask(envelope, PhantomData)
     }
@@ -242,6 +251,9 @@ struct Envelope {
     message: Result<Bytes, Error>,
     deadline: Duration,
     idempotency_key: Option<Bytes>,
+    /// Where the call was made. It may be awaited in another task.
+    handler: Option<Arc<Execution>>,
+    step: Option<Arc<Cause>>,
 }
 
 impl<M> fmt::Debug for Ask<M> {
@@ -251,6 +263,11 @@ impl<M> fmt::Debug for Ask<M> {
 }
 
 impl<M> Ask<M> {
+    pub(super) fn made_by(mut self, handler: &Arc<Execution>) -> Self {
+        self.0.handler = Some(handler.clone());
+        self
+    }
+
     /// Sets how long to wait for the reply: 5 s by default, an hour at most.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.0.deadline = deadline.min(MAX_DEADLINE);
@@ -266,10 +283,23 @@ impl<M> Ask<M> {
 }
 
 impl Envelope {
+    /// Rule E28.
+    async fn derive(&self, message: &[u8]) -> Result<Option<DerivedCall>, Error> {
+        let cause = match &self.handler {
+            _ if self.idempotency_key.is_some() => return Ok(None),
+            Some(handler) => Box::pin(handler.cause()).await?,
+            None => None,
+        };
+        let cause = cause.or_else(|| self.step.clone());
+        Ok(cause.and_then(|cause| cause.next_call(self.name, &self.key, message)))
+    }
+
     async fn send(&self) -> Result<Bytes, Error> {
         let message = self.message.as_ref().map_err(Clone::clone)?;
         let call = CallIds::begin(&*self.client.0.call_ids, &self.key);
-        let identity = match self.idempotency_key.clone() {
+        let derived = self.derive(message).await?;
+        let derived_key = derived.as_ref().map(DerivedCall::idempotency_key);
+        let identity = match self.idempotency_key.clone().or(derived_key) {
             None => Identity::Call(call.id),
             Some(key) => {
                 let fingerprint = Fingerprint {
@@ -296,7 +326,15 @@ impl Envelope {
             chain,
         };
         let request = || Request::key(self.key.clone(), body.encode());
-        self.client.send(request, self.deadline).await
+        let reply = self.client.send(request, self.deadline).await;
+        if reply
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.kind() == ErrorKind::ReplyLost)
+        {
+            derived.into_iter().for_each(DerivedCall::answered);
+        }
+        reply
     }
 }
 

@@ -19,6 +19,7 @@ use crate::api::job::waits::Named;
 use crate::api::kind::EntityState;
 use crate::api::repeat::Repeat;
 use crate::engine::Due;
+use crate::engine::inbox::Duty;
 use crate::format::json;
 use crate::format::record::State;
 use crate::format::steps::Source;
@@ -130,8 +131,7 @@ impl<T: EntityState> Entity<T> {
     }
 
     fn insert_timer(&mut self, name: &str, due_ms: u64) {
-        self.draft.content.set_timer(name, due_ms);
-        self.is_changed = true;
+        self.writer().set_timer(name, due_ms);
     }
 
     /// Sets a timer that fires until it is cancelled or replaced. After downtime it fires once, however many times it has missed.
@@ -202,12 +202,40 @@ impl<T: EntityState> Entity<T> {
 
     /// Sends a message to another entity. This one stays locked meanwhile.
     ///
-    /// The other entity commits by itself. Its change stays if this handler fails afterwards, and is made again if this handler runs
-    /// again on a new owner. To change two entities exactly once, use [`send`](Self::send).
+    /// The other entity commits by itself. Its change stays if this handler fails afterwards. To change both or neither, use
+    /// [`send`](Self::send).
+    ///
+    /// If this handler runs again for the same request, message or firing of a timer, an equal call that has written gets its first reply,
+    /// and has no second effect. That lasts for [ten minutes](crate::EntitiesBuilder::keep_idempotency_keys). A message with a new time or
+    /// random number is another call.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
         // The call may be awaited in another task, which does not know the transaction.
         self.execution.mark_call();
-        EntityClient::of_shell(&self.execution.shell).ask(key, message)
+        EntityClient::of_shell(&self.execution.shell)
+            .ask(key, message)
+            .made_by(&self.execution)
+    }
+
+    /// Refuses the [durable message](Self::send) that is being handled for good, and returns `reason`. In any other handler it only does the latter.
+    ///
+    /// The handler's changes are discarded, and the inbox moves on. The message is [kept](EntityClient::rejected_messages), and its
+    /// sender is told if it [asks for that](crate::Kind::on_rejected).
+    ///
+    /// ```
+    /// fn reserve(mut left: funk_state::Entity<u32>, count: u32) -> Result<(), String> {
+    ///     if count > *left {
+    ///         return Err(left.reject_message("not enough".to_owned()));
+    ///     }
+    ///     *left -= count;
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn reject_message<R: fmt::Display>(&mut self, reason: R) -> R {
+        if let Some(Duty::Message(..)) = self.execution.request.duty.as_deref() {
+            self.execution
+                .fail(Error::rejected(None, reason.to_string()));
+        }
+        reason
     }
 }
 
@@ -216,7 +244,7 @@ impl<T: EntityState> Entity<T> {
     /// Sends a durable message to the entity with this key, of the kind that [handles](crate::Kind::on) it.
     ///
     /// It takes effect there exactly once, after this entity's earlier messages to the same receiver. Its reply is discarded. If that
-    /// is an `Err`, the message is retried, and later ones to that receiver wait.
+    /// is an `Err`, the message is retried, and later ones to that receiver wait, unless it is [rejected](Self::reject_message).
     ///
     /// The request fails with [`Overloaded`](ErrorKind::Overloaded) if [too many](crate::EntitiesBuilder::inbox_limit) wait already.
     pub fn send<M: Message>(&mut self, key: impl AsRef<[u8]>, message: M) {
@@ -227,8 +255,10 @@ impl<T: EntityState> Entity<T> {
     pub fn send_after<M: Message>(&mut self, delay: Duration, key: impl AsRef<[u8]>, message: M) {
         self.is_changed = true;
         let shell = &self.execution.shell;
+        let (kind, _) = self.draft.key().as_entity().unwrap_or_default();
+        let notifies = shell.kinds.on_rejected(kind, M::name()).is_some();
         self.draft.writer(&shell.records).send(
-            shell.kinds.address(None, M::name()),
+            shell.kinds.address(None, M::name(), notifies),
             key.as_ref(),
             delay,
             |version| to_json(&message, version),

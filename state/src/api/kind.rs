@@ -1,6 +1,7 @@
 //! [`Kind`]: a type of state with its name, version and handlers.
 
 use std::any::{Any, TypeId, type_name};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::format::json::{self, Problem};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::shell::execution::Returned;
 use crate::shell::registry::{
-    Fire, Handle, Handled, Handler, Registered, Registry, Schedule, Schema,
+    Fire, Handle, Handled, Handler, OnRejected, Registered, Registry, Schedule, Schema,
 };
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
@@ -71,6 +72,18 @@ impl Schema {
     }
 }
 
+/// A durable message that its receiver has refused, as [`Kind::on_rejected`] gets it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Rejected<M> {
+    /// What was sent.
+    pub message: M,
+    /// The receiver's key.
+    pub key: Bytes,
+    /// What the receiver has passed to [`Entity::reject_message`], up to 1 KiB.
+    pub reason: String,
+}
+
 /// A kind of entity: the type of its state, the name under which that is stored, and its handlers for messages and timers.
 ///
 /// HTTP handlers need no registration: they take an [`Entity`] of a registered type.
@@ -79,6 +92,7 @@ pub struct Kind<T> {
     schema: Schema,
     indexes: Derivations<T>,
     handlers: Vec<(&'static str, Handler)>,
+    rejections: BTreeMap<&'static str, Box<OnRejected>>,
     fire: Option<Box<Fire>>,
     jobs: Jobs<T>,
     schedules: Vec<Schedule>,
@@ -114,6 +128,7 @@ impl<T: EntityState> Kind<T> {
             schedules: Vec::new(),
             published: Vec::new(),
             handlers: Vec::new(),
+            rejections: BTreeMap::new(),
             fire: None,
             state: PhantomData,
         }
@@ -192,6 +207,42 @@ impl<T: EntityState> Kind<T> {
         F: Future<Output = M::Reply> + Send + 'static,
     {
         self.handle(handler)
+    }
+
+    /// Tells an entity of this kind when a message of this type that it has [sent](Entity::send) is [rejected](Entity::reject_message).
+    ///
+    /// The notice is a durable message itself: it takes effect once, and is retried after an error.
+    ///
+    /// # Panics
+    ///
+    /// If the kind has such a handler for this type already.
+    pub fn on_rejected<M: Message, F>(
+        mut self,
+        handler: impl Fn(Entity<T>, Rejected<M>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        let start: Box<OnRejected> = Box::new(move |schema, notice| {
+            let handler = handler.clone();
+            Box::pin(async move {
+                let rejected = Rejected {
+                    message: from_json(
+                        &notice.message.body,
+                        schema.version,
+                        schema.migrate.as_ref(),
+                    )?,
+                    key: notice.receiver.routing_key().unwrap_or_default(),
+                    reason: notice.reason,
+                };
+                let entity = Entity::current().await?;
+                Ok(Returned::without_reply(handler(entity, rejected).await))
+            })
+        });
+        let is_new = self.rejections.insert(M::name(), start).is_none();
+        assert!(is_new, "two handlers take the rejections of {}", M::name());
+        self
     }
 
     /// Sets the version with which a message is [sent](Entity::send), as [`version`](Self::version) does for the state. A stored message of
@@ -484,6 +535,7 @@ impl Registry {
         }
         self.jobs
             .insert(name.clone(), kind.jobs.erase(name.clone()));
+        self.rejections.insert(name.clone(), kind.rejections);
         self.schedules.extend(kind.schedules);
         self.published
             .extend(kind.published.into_iter().map(|log| (name.clone(), log)));

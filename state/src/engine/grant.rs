@@ -113,6 +113,37 @@ impl Grant {
     }
 }
 
+/// Which entity a program's own read of a log stays with. Part of the cursors that programs hold, by position.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Binding {
+    /// Each one that has the key.
+    Any,
+    /// The one that its first read finds.
+    First,
+    /// The one that had the key at this point.
+    Since(Seen),
+    Granted(Grant),
+}
+
+impl Binding {
+    /// Takes a report of the owner, and returns whether the read may continue.
+    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Granted(grant) => grant.renew(log, life),
+            Self::Since(seen)
+                if life.and_then(|life| life.is_deleted_since(*seen)) != Some(false) =>
+            {
+                false
+            }
+            Self::First | Self::Since(_) => {
+                *self = Self::Granted(Grant::new(log, life));
+                true
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use funk::Epoch;

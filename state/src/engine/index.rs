@@ -19,7 +19,7 @@ fn delivery(key: Bytes, value: Option<Bytes>) -> (ShardId, Change) {
 
 /// The value of an entity's row in the listing of its kind.
 fn listed(content: &Content) -> Option<Bytes> {
-    (!content.is_empty()).then(|| content.row_value())
+    content.exists().then(|| content.row_value())
 }
 
 /// The keys of an entity's terms and marks.
@@ -84,7 +84,7 @@ impl Catalog {
             return deliveries;
         }
         let listing = self.get(kind, LISTING).filter(|_| !is_listed_alike);
-        if listing.is_some_and(|listing| !listing.is_dropped || new.is_empty()) {
+        if listing.is_some_and(|listing| !listing.is_dropped || !new.exists()) {
             let row = IndexId::new(kind, LISTING).row(&key, &key);
             deliveries.push(delivery(row, listed(new)));
         }

@@ -25,6 +25,7 @@ pub(crate) struct Due {
     pub(crate) timer: Timer,
     /// Boxed, because every request has room for a `Due`.
     repetition: Option<Box<Repetition>>,
+    firing: Option<u64>,
     /// Whether all due timers of the entity have failed before.
     pub(crate) is_retry: bool,
 }
@@ -40,6 +41,11 @@ impl Due {
         self.repetition
             .as_ref()
             .map_or(self.timer.due_ms, |repetition| repetition.planned_ms)
+    }
+
+    /// The same in all attempts of this firing, and in no other firing of the timer (rule E28).
+    pub(crate) fn firing(&self) -> u64 {
+        self.firing.unwrap_or(self.planned_ms())
     }
 
     /// Removes the timer from a handler's copy of its entity, or sets it for its next time. `false`: a request has cancelled or moved it,
@@ -62,10 +68,10 @@ impl Due {
             content.timers.remove(&self.name);
             content.edit_head(|head| head.repeats.insert(self.name.clone(), old.clone()));
         }
-        content
-            .timers
-            .entry(self.name.clone())
-            .or_insert(self.timer);
+        if !content.timers.contains_key(&self.name) {
+            content.timers.insert(self.name.clone(), self.timer);
+            content.set_firing(&self.name, self.firing);
+        }
     }
 }
 
@@ -94,11 +100,12 @@ impl Shard {
             .iter()
             .filter(|(_, timer)| timer.due_ms <= now.wall_ms);
         let next = due.min_by_key(|(name, timer)| (!is_awaited(name), timer.due_ms));
-        let repeats = &slot.record.content.head().repeats;
+        let head = slot.record.content.head();
         Ok(next.map(|(name, timer)| Due {
             name: name.clone(),
             timer: *timer,
-            repetition: repeats.get(name).cloned().map(Box::new),
+            repetition: head.repeats.get(name).cloned().map(Box::new),
+            firing: head.firings.get(name).copied(),
             is_retry: !timers.values().any(|timer| timer.precedes(now.wall_ms)),
         }))
     }
@@ -133,11 +140,12 @@ impl Shard {
     }
 
     /// Sets a timer again whose handler has failed after `duration`. Takes the entity's lock, and returns the number of failures, or
-    /// `None` if a request has set or cancelled the timer meanwhile.
+    /// `None` if a request has set or cancelled the timer meanwhile. `has_firings`: all nodes can read that section.
     pub(crate) fn postpone(
         &mut self,
         lock: &Hold,
         due: &Due,
+        has_firings: bool,
         duration: Duration,
         random: u64,
         now: Now,
@@ -149,7 +157,14 @@ impl Shard {
         };
         timer.due_ms = later(now.wall_ms, backoff(timer.failures, duration, random));
         timer.failures = timer.failures.saturating_add(1);
-        let (failures, changes) = (timer.failures, slot.changes(&lock.key));
+        let (failures, content) = (timer.failures, &mut slot.record.content);
+        if has_firings
+            && due.repetition.is_none()
+            && !content.head().firings.contains_key(&due.name)
+        {
+            content.set_firing(&due.name, Some(due.firing()));
+        }
+        let changes = slot.changes(&lock.key);
         self.append(changes);
         Ok(Some(failures))
     }

@@ -212,8 +212,8 @@ impl Shard {
         (slot.is_own, slot.corrupt) = (is_own, None);
         slot.record.drop_expired_receipts(now.wall_ms);
         let (before, after) = (old.head(), slot.record.content.head());
-        let is_deleted = write.edits.deletes_entity || slot.record.content.is_empty();
-        let notice = if is_deleted && !old.is_empty() {
+        let is_deleted = write.edits.deletes_entity || !slot.record.content.exists();
+        let notice = if is_deleted && old.exists() {
             Notice::Deleted
         } else if before.logs != after.logs || before.jobs != after.jobs {
             Notice::Changed

@@ -71,6 +71,9 @@ pub(crate) struct Head {
     /// The timers that repeat, by name.
     #[serde(skip)]
     pub(crate) repeats: BTreeMap<String, Repetition>,
+    /// What identifies the firing of a timer that does not repeat, where its due time does not (rule E28).
+    #[serde(skip)]
+    pub(crate) firings: BTreeMap<String, u64>,
 }
 
 static EMPTY: Head = Head {
@@ -81,6 +84,7 @@ static EMPTY: Head = Head {
     waits: BTreeMap::new(),
     expires_ms: None,
     repeats: BTreeMap::new(),
+    firings: BTreeMap::new(),
 };
 
 impl Head {
@@ -95,7 +99,10 @@ impl Head {
     pub(crate) fn bytes(&self) -> usize {
         let repeats = self.repeats.iter();
         let repeats = repeats.map(|(name, repeat)| name.len() + repeat.rule.bytes() + ITEM_BYTES);
-        let items = self.names().map(|name| name.len() + ITEM_BYTES);
+        let items = self
+            .names()
+            .chain(self.firings.keys())
+            .map(|name| name.len() + ITEM_BYTES);
         items.chain(repeats).sum()
     }
 
@@ -120,10 +127,11 @@ impl Head {
         )
     }
 
-    /// Whether two heads are equal apart from their terms.
+    /// Whether two heads are equal apart from their terms and firings.
     pub(crate) fn is_alike(&self, other: &Self) -> bool {
         let Self {
             indexes: _,
+            firings: _,
             maps,
             logs,
             jobs,

@@ -6,6 +6,7 @@ pub(crate) mod json;
 pub(crate) mod key_type;
 pub(crate) mod keys;
 pub(crate) mod record;
+pub(crate) mod rejected;
 pub(crate) mod repeat;
 mod sections;
 pub(crate) mod steps;

@@ -122,7 +122,18 @@ impl Content {
         if self.head().repeats.contains_key(name) {
             self.edit_head(|head| head.repeats.remove(name));
         }
+        self.set_firing(name, None);
         self.timers.remove(name).is_some()
+    }
+
+    /// Sets or removes what identifies the next firing of a timer (rule E28).
+    pub(crate) fn set_firing(&mut self, name: &str, firing: Option<u64>) {
+        if self.head().firings.get(name) != firing.as_ref() && !mutated(Mutant::FiringUnnamed) {
+            self.edit_head(|head| match firing {
+                Some(firing) => head.firings.insert(name.to_owned(), firing),
+                None => head.firings.remove(name),
+            });
+        }
     }
 
     /// Sets a timer that repeats. Returns `false` and changes nothing if it has this rule already.
@@ -157,6 +168,7 @@ impl Content {
 
     fn plan(&mut self, name: &str, repetition: Repetition) {
         let timer = Timer::at(repetition.planned_ms);
+        self.set_firing(name, None);
         self.timers.insert(name.to_owned(), timer);
         self.edit_head(|head| head.repeats.insert(name.to_owned(), repetition));
     }

@@ -14,6 +14,7 @@ const TERMS: u8 = 1;
 const FAILED_TERMS: u8 = 2;
 const WAITS: u8 = 10;
 const REPEATS: u8 = 20;
+const FIRINGS: u8 = 21;
 
 /// The fields that serde skips. A field is empty if it has its default.
 impl Head {
@@ -26,6 +27,7 @@ impl Head {
         write(FAILED_TERMS, &Vec::from_iter(failures), out);
         write(WAITS, &self.waits, out);
         write(REPEATS, &self.repeats, out);
+        write(FIRINGS, &self.firings, out);
     }
 
     fn decode_section(&mut self, tag: u8, bytes: &[u8]) -> Result<(), String> {
@@ -38,6 +40,7 @@ impl Head {
             }
             WAITS => self.waits = read(bytes)?,
             REPEATS => self.repeats = read(bytes)?,
+            FIRINGS => self.firings = read(bytes)?,
             _ => {
                 return Err(format!(
                     "its record has a section of type {tag}; upgrade this node"
@@ -98,6 +101,15 @@ impl Head {
 mod tests {
     use crate::format::head::{Head, Terms};
     use crate::format::record::Record;
+
+    #[test]
+    fn golden_section_of_a_firing() {
+        let mut head = Head::default();
+        head.firings.insert("t".to_owned(), 7);
+        let golden = b"\0\0\0\0\x15\x04\x01\x01t\x07";
+        assert_eq!(head.encode(), golden);
+        assert_eq!(Head::decode(golden), Ok(head));
+    }
 
     #[test]
     fn golden_section_of_an_entity_that_an_index_leaves_out() {

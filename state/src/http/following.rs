@@ -64,7 +64,7 @@ pub(crate) fn text(value: &HeaderValue) -> String {
 
 /// The point in a shard's history at which a program begins to handle a request.
 #[derive(Clone, Copy)]
-pub struct Begun(Seen);
+pub struct Begun(pub(crate) Seen);
 
 impl Begun {
     pub(crate) fn now(shell: &Shell, owned: OwnedShard) -> Self {

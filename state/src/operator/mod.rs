@@ -7,6 +7,7 @@ pub mod import;
 pub(crate) mod jobs;
 pub(crate) mod operations;
 pub(crate) mod parts;
+pub(crate) mod rejected;
 pub(crate) mod repeats;
 mod steps;
 pub(crate) mod usage;

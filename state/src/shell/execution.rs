@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
 use crate::wire::Identity;
+use crate::wire::causes::Cause;
 
 /// How often a request runs on one owner while commits fail.
 const MAX_ATTEMPTS: usize = 4;
@@ -114,6 +115,7 @@ pub(crate) struct Execution {
     state: Mutex<State>,
     /// Whether the handler has asked another entity.
     has_called: AtomicBool,
+    cause: OnceLock<Option<Arc<Cause>>>,
 }
 
 #[derive(Default)]
@@ -151,6 +153,7 @@ impl Shell {
                 request,
                 state: Mutex::default(),
                 has_called: AtomicBool::new(false),
+                cause: OnceLock::new(),
             }));
             let handled = AssertUnwindSafe(CURRENT.scope(running.0.clone(), handler))
                 .catch_unwind()
@@ -171,7 +174,7 @@ impl Shell {
         if is_in_doubt {
             error = error.after_doubt();
         }
-        if has_called {
+        if has_called && !matches!(error.context, Context::Rejected(_)) {
             error.context = Context::AfterCall;
         }
         Err(error)
@@ -408,7 +411,7 @@ impl Execution {
         let request = &self.request;
         let is_success = reply.is_success();
         let mut commit = Commit::default();
-        let mut needs_receipt = locks.idempotency_key.is_some();
+        let mut needs_receipt = locks.idempotency_key.is_some() && !request.identity.is_derived();
         if is_success || state.keeps_changes || mutated(Mutant::FailureCommits) {
             if state.is_lent {
                 return Err(Error::invalid(
@@ -438,6 +441,38 @@ impl Execution {
     /// From now on the request may have had an effect, even if it fails.
     pub(crate) fn mark_call(&self) {
         self.has_called.store(true, Relaxed);
+    }
+
+    /// What the keys of the handler's calls are derived from (rule E28). A task that outlives its handler has nothing.
+    pub(crate) async fn cause(&self) -> Result<Option<Arc<Cause>>, Error> {
+        let Request {
+            owned,
+            key,
+            identity,
+            timer,
+            duty,
+            ..
+        } = &self.request;
+        let entity = match &*lock(&self.state) {
+            State {
+                locks: None,
+                is_opened: true,
+                ..
+            } => return Ok(None),
+            State { locks, .. } => locks
+                .as_ref()
+                .map(|locks| locks.entity.held.hold.key.clone()),
+        };
+        let cause = self.cause.get_or_init(|| match (timer, duty) {
+            (Some(due), _) => Some(Cause::of_timer(&entity?, due)),
+            (_, Some(duty)) => Cause::of_duty(duty),
+            _ => Cause::of_request(key, identity),
+        });
+        self.shell
+            .records
+            .await_position(*owned, duty.as_deref())
+            .await?;
+        Ok(cause.clone())
     }
 
     /// Prepares a call from the handler to `target`. Waits until what the handler has seen is durable (rule E2), and returns the locks

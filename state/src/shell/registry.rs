@@ -16,6 +16,7 @@ use super::transaction::attempt::Attempt;
 use crate::engine::Due;
 use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
+use crate::format::rejected::Notice;
 use crate::format::repeat::Rule;
 use crate::types::error::Error;
 use crate::types::kind_name::KindName;
@@ -28,6 +29,9 @@ pub(crate) type Fire = dyn Fn(&str, Due) -> Handled + Send + Sync;
 pub(crate) type RunJob = dyn Fn(Arc<Shell>, Request, Arc<Attempt>) -> BoxFuture<'static, Result<(), String>>
     + Send
     + Sync;
+/// Starts a sender's handler of a rejection. It gets the schema of the rejected message.
+pub(crate) type OnRejected =
+    dyn Fn(&Schema, Notice) -> BoxFuture<'_, Result<Returned, Error>> + Send + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
 type Migrate =
@@ -118,6 +122,8 @@ pub(crate) struct Registry {
     /// Has the proxy's program derive an entity's terms, and commit them.
     pub(crate) ask_for_terms: Option<Box<AskForTerms>>,
     pub(crate) handlers: BTreeMap<&'static str, Handler>,
+    /// By the sender's kind, and the name of the message.
+    pub(crate) rejections: BTreeMap<String, BTreeMap<&'static str, Box<OnRejected>>>,
     /// By kind.
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
     pub(crate) schedules: Vec<Schedule>,
@@ -204,6 +210,11 @@ impl Registry {
         self.handlers.get(message).ok_or_else(missing)
     }
 
+    pub(crate) fn on_rejected(&self, kind: &str, message: &str) -> Option<&OnRejected> {
+        let handlers = self.rejections.get(self.registered_as(kind))?;
+        handlers.get(message).map(Box::as_ref)
+    }
+
     /// Gives an imported entity the terms that this program can derive. For all others it gets marks.
     pub(crate) fn derive_imported(&self, entity: &RecordKey, content: &mut Content) {
         let mut derived = content.clone();
@@ -218,6 +229,7 @@ impl Registry {
         &'a self,
         kind: Option<&'a str>,
         name: &'a str,
+        notifies: bool,
     ) -> Result<Address<'a>, Error> {
         let handler = self.handler(name)?;
         if !handler.can_be_sent {
@@ -230,6 +242,7 @@ impl Registry {
             kind: kind.unwrap_or(&handler.kind),
             name,
             version: handler.schema.version,
+            notifies,
         })
     }
 }

@@ -29,6 +29,8 @@ pub(crate) enum Context {
     UnknownCall,
     /// The snapshot of a backup is gone, and a new backup may succeed.
     SnapshotLost,
+    /// The handler has refused its durable message for good, behind the proxy with this status.
+    Rejected(Option<u16>),
 }
 
 /// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.
@@ -60,7 +62,7 @@ pub enum ErrorKind {
     Invalid,
     /// A subscription has missed entries, because its log was trimmed, cleared or deleted.
     Trimmed,
-    /// The job was cancelled, or this attempt of it has ended.
+    /// The job was cancelled, or this attempt of it has ended. Or the entity of a [tail](crate::EntityClient::tail) may have been deleted.
     Cancelled,
 }
 
@@ -103,6 +105,13 @@ impl Error {
         Self {
             context: Context::BadRequest,
             ..Self::invalid(message)
+        }
+    }
+
+    pub(crate) fn rejected(status: Option<u16>, reason: String) -> Self {
+        Self {
+            context: Context::Rejected(status),
+            ..Self::invalid(reason)
         }
     }
 

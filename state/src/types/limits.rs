@@ -89,3 +89,9 @@ pub const MAX_STEP_ERROR_BYTES: usize = 16 << 10;
 pub const MAX_FAILURE_BYTES: usize = 1 << 10;
 /// Maximum number of jobs that run on one node. Further ones wait.
 pub const MAX_RUNNING_JOBS: usize = 1_024;
+/// So many different calls of one run of a handler or step get a derived idempotency key. Further ones may take effect again in a rerun.
+pub const MAX_DERIVED_CALLS: usize = 65_536;
+/// An entity keeps so many rejected messages, and deletes the oldest.
+pub const MAX_REJECTED_MESSAGES: usize = 1_000;
+/// Maximum size of a message whose sender is told of its rejection, in bytes. That commit holds it twice.
+pub const MAX_RETURNED_MESSAGE_BYTES: usize = 256 << 10;

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod access_tests;
 pub(crate) mod call_ids;
+pub(crate) mod causes;
 pub(crate) mod index;
 pub(crate) mod message;
 
@@ -249,6 +250,9 @@ pub(crate) enum Inspect {
     AbortJob(String, String, String),
     /// With the timer's name. Responds with nothing.
     RepeatTimer(String, String, Rule),
+    /// With the id of a rejected message. Both respond with whether it was there.
+    ResendRejected(String, u64),
+    DiscardRejected(String, u64),
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -422,3 +422,38 @@ fn no_failure_denies_a_nested_call() {
         assert_eq!(world.get("other").await.value, 2);
     });
 }
+
+#[test]
+fn e28_a_retry_with_an_idempotency_key_does_not_repeat_a_nested_call() {
+    simulate(async {
+        let (world, _) = World::tapped().await;
+        let nodes = serve(&world);
+        for (node, key, calls) in [(1, "a", 1), (2, "a", 1), (3, "b", 2)] {
+            let headers = [("idempotency-key", key)];
+            assert_eq!(
+                post(&nodes[&node], "/k/overflow", &headers, "").await.0,
+                413
+            );
+            assert_eq!(world.get("other").await.value, calls);
+        }
+    });
+}
+
+#[test]
+fn e1_requests_through_all_nodes_take_turns_and_read_current_state() {
+    simulate(async {
+        let (world, _) = World::tapped().await;
+        let nodes = serve(&world);
+        let requests = nodes
+            .values()
+            .cycle()
+            .take(9)
+            .map(|node| post(node, "/k/add", &[], ""));
+        let mut replies = futures_util::future::join_all(requests).await;
+        replies.sort();
+        assert_eq!(replies, Vec::from_iter((1..=9).map(ok)));
+        for node in nodes.values() {
+            assert_eq!(post(node, "/k/get", &[], "").await, ok(9));
+        }
+    });
+}

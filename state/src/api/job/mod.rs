@@ -139,7 +139,7 @@ impl<T: EntityState> Job<T> {
 
     /// Sends a message to any entity, also its own. No lock is held meanwhile.
     ///
-    /// Another attempt sends it again. So call this in a [step](Self::step), and pass the step's id as the [idempotency key](Ask::idempotency_key).
+    /// In a [step](Self::step) it takes effect once, as [`Entity::ask`] does. Anywhere else, it takes effect again in each attempt.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
         EntityClient::of_shell(&self.run.shell).ask(key, message)
     }

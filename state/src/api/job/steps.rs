@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use super::branches::{OnDrop, SETTLING_TIME};
 use super::errors::{cut_off, cut_off_after, reason_to_give_up};
 use super::{Job, Run, Updated, VERSION, decode};
+use crate::api::client::STEP;
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
@@ -20,6 +21,7 @@ use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::steps::results::Step;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
+use crate::wire::causes::Cause;
 
 /// For how much longer than at first a step waits to be cut off again.
 const CUT_OFF_MARGIN: Duration = Duration::from_secs(10);
@@ -275,7 +277,9 @@ impl Run {
                     continue;
                 }
             };
-            let outcome = action(id).await.map_err(Into::into);
+            let cause = Cause::of_step(&id);
+            let running = STEP.sync_scope(cause.clone(), || action(id));
+            let outcome = STEP.scope(cause, running).await.map_err(Into::into);
             match outcome {
                 Ok(result) => {
                     let stored = self.encode(name, &result);

@@ -6,6 +6,7 @@ pub(crate) mod feed;
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -13,10 +14,11 @@ use futures_util::stream::{BoxStream, Stream, StreamExt, unfold};
 
 use crate::api::client::EntityClient;
 use crate::api::collections::{Codec, Log};
+use crate::engine::grant::Binding;
 use crate::engine::window::Cursor;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::{Entry, Position, Start};
-use feed::LogName;
+use feed::{Feed, LogName, Served};
 
 type Rows = BoxStream<'static, Result<(Position, Bytes), Error>>;
 
@@ -54,7 +56,8 @@ impl<T> Stream for Subscription<T> {
 }
 
 impl EntityClient {
-    /// Follows a log of an entity. Neither needs to exist yet.
+    /// Follows a log of an entity. Neither needs to exist yet. A deletion is a gap, after which the next entity with this key follows: see
+    /// [`tail`](Self::tail).
     ///
     /// The subscriptions of this client and its clones share what they fetch. One that is not polled costs only its position. A
     /// [`Client`](funk::Client) can follow only the logs that their kind [publishes](crate::Kind::publish).
@@ -80,38 +83,104 @@ impl EntityClient {
         log: &Log<T>,
         start: Start,
     ) -> Subscription<T> {
+        self.follow_log(kind, key.into(), log, start, Binding::Any)
+    }
+
+    /// Like [`subscribe`](Self::subscribe), but it stays with the entity that has the key when it is first polled, or else with the next one.
+    /// Use it on behalf of a user who was authorised for that entity.
+    ///
+    /// It ends with [`Cancelled`](ErrorKind::Cancelled) when the entity is deleted or expires, or if that cannot be ruled out, as when
+    /// the owner changes before the log exists. A [`Client`](funk::Client) is not told of deletions, so it stays with the first log that it finds.
+    pub fn tail<T>(
+        &self,
+        kind: &str,
+        key: impl Into<Bytes>,
+        log: &Log<T>,
+        start: Start,
+    ) -> Subscription<T> {
+        self.follow_log(kind, key.into(), log, start, Binding::First)
+    }
+
+    fn follow_log<T>(
+        &self,
+        kind: &str,
+        key: Bytes,
+        log: &Log<T>,
+        start: Start,
+        binding: Binding,
+    ) -> Subscription<T> {
         let name = LogName {
             kind: kind.to_owned(),
-            key: key.into(),
+            key,
             log: log.name.to_string(),
         };
         Subscription {
-            rows: self.follow_rows(name, start),
+            rows: LogReader::new(self, name, start, binding).into_rows(),
             codec: log.codec,
         }
     }
+}
 
-    fn follow_rows(&self, name: LogName, start: Start) -> Rows {
-        let feed = self.feed(name);
-        // The position may be newer than what the feed knows.
-        let read = feed.0.refresh();
-        let rows = unfold(
-            Some((feed, Cursor::Start(start))),
-            move |state| async move {
-                let (feed, mut cursor) = state?;
-                let trimmed = || {
-                    Error::new(
-                        ErrorKind::Trimmed,
-                        "the log no longer has this position; its oldest entry follows",
-                    )
-                };
-                let next = feed.0.next(read, |window| Ok(window.next(&mut cursor, 0)));
-                Some(match next.await {
-                    Ok(row) => (row.ok_or_else(trimmed), Some((feed, cursor))),
-                    Err(error) => (Err(error), None),
-                })
-            },
-        );
+/// One reader's place in a log.
+pub(crate) struct LogReader {
+    feed: Arc<Served<Feed>>,
+    /// The number of the feed's first read that counts.
+    read: u64,
+    pub(crate) cursor: Cursor,
+    pub(crate) binding: Binding,
+}
+
+impl LogReader {
+    pub(crate) fn new(
+        client: &EntityClient,
+        name: LogName,
+        start: Start,
+        binding: Binding,
+    ) -> Self {
+        let feed = client.feed(name);
+        Self {
+            // The position may be newer than what the feed knows.
+            read: feed.0.refresh(),
+            feed,
+            cursor: Cursor::Start(start),
+            binding,
+        }
+    }
+
+    /// Waits until the owner has reported the log, or the feed has failed.
+    #[cfg(feature = "http")]
+    pub(crate) async fn first_report(&self) {
+        let at_once = |_: &_| Ok(crate::engine::window::Next::Trimmed);
+        drop(self.feed.0.next(self.read, at_once).await);
+    }
+
+    /// Waits for the next entry. `None` is a gap. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<(Position, Bytes)>, Error> {
+        let next = self.feed.0.next(self.read, |window| {
+            let log = window.end().map(|end| end.log);
+            if !self.binding.renew(log, window.life.as_ref()) {
+                let message = "the log's entity was deleted, or may have been";
+                return Err(Error::new(ErrorKind::Cancelled, message));
+            }
+            Ok(window.next(&mut self.cursor, 0))
+        });
+        next.await
+    }
+
+    fn into_rows(self) -> Rows {
+        let rows = unfold(Some(self), |reader| async move {
+            let mut reader = reader?;
+            let trimmed = || {
+                Error::new(
+                    ErrorKind::Trimmed,
+                    "the log no longer has this position; its oldest entry follows",
+                )
+            };
+            Some(match reader.next().await {
+                Ok(row) => (row.ok_or_else(trimmed), Some(reader)),
+                Err(error) => (Err(error), None),
+            })
+        });
         rows.fuse().boxed()
     }
 }

@@ -381,7 +381,7 @@ impl World {
             Task::Timer(hold) => match shard.due_timer(hold, now).unwrap() {
                 Some(due) if fails => {
                     assert_eq!(
-                        shard.postpone(lock, &due, Duration::ZERO, 0, now),
+                        shard.postpone(lock, &due, false, Duration::ZERO, 0, now),
                         Ok(Some(1))
                     );
                     content.timers.insert(

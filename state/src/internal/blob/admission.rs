@@ -20,6 +20,7 @@ use crate::shell::records::locking::{Held, Outcome};
 use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::wire::Identity;
+use crate::wire::causes::Cause;
 
 /// A request's `Idempotency-Key`, with the request's fingerprint and its caller.
 pub struct IdempotencyKey {
@@ -106,6 +107,7 @@ impl BlobRef {
         Ok(Admitted::New(Admission {
             receipt,
             arrival,
+            identity: idempotency_key.map(|key| Box::new(key.identity.clone())),
             ..self.into()
         }))
     }
@@ -126,6 +128,7 @@ pub struct Admission {
     pub job: Option<Arc<Attempt>>,
     /// The lock of its idempotency key, until it [finishes](Self::finish).
     pub(super) receipt: Option<(Arc<Held>, Subject)>,
+    pub(super) identity: Option<Box<Identity>>,
     pub(super) arrival: Option<Arrival>,
     pub(super) timer: Option<Due>,
     pub(super) duty: Option<Box<Duty>>,
@@ -137,6 +140,7 @@ impl From<BlobRef> for Admission {
             entity,
             job: None,
             receipt: None,
+            identity: None,
             arrival: None,
             timer: None,
             duty: None,
@@ -157,6 +161,18 @@ impl Admission {
         timer
             .or(job)
             .or_else(|| self.duty.as_ref()?.message_attempt())
+    }
+
+    /// Begins a run of the program, from which the keys of its calls are derived (rule E28). `None` if nothing identifies it.
+    pub async fn cause(&self) -> Result<Option<Arc<Cause>>, Error> {
+        let (entity, duty) = (self.entity.record_key()?, self.duty.as_deref());
+        let records = &self.entity.shell.records;
+        records.await_position(self.entity.owned, duty).await?;
+        Ok(match (&self.timer, &self.identity) {
+            (Some(due), _) => Some(Cause::of_timer(&entity, due)),
+            (_, Some(identity)) => Cause::of_request(&entity.0, identity),
+            _ => duty.and_then(Cause::of_duty),
+        })
     }
 
     /// The time since 1970 for which its timer fires.
@@ -211,6 +227,7 @@ impl Admission {
             stored,
             derived: BTreeSet::new(),
             is_pending,
+            is_written: false,
         }))
     }
 
@@ -254,12 +271,17 @@ impl Admission {
         let records = &self.entity.shell.records;
         let duty = self.duty.as_deref();
         let (idempotency_key, subject) = self.receipt.clone().unzip();
+        // Such a call gets no receipt for its success alone (rule E28).
+        let only_reads = self.identity.as_deref().is_some_and(Identity::is_derived)
+            && !blob
+                .as_ref()
+                .is_some_and(|blob| blob.is_written || blob.is_changed());
         let commit = Commit {
             idempotency_key,
             receipt: subject.map(|subject| Receipt {
                 subject,
                 time_left: Duration::ZERO,
-                is_success,
+                is_success: is_success && !only_reads,
                 reply: response,
             }),
             // The program learns of the outcome, also for a message.

@@ -11,7 +11,7 @@ use crate::engine::Due;
 use crate::engine::inbox::Duty;
 use crate::format::record::State;
 use crate::shell::execution::{Execution, Returned};
-use crate::shell::registry::{Handle, Handled, Handler, Registered, Schema};
+use crate::shell::registry::{Handle, Handled, Handler, OnRejected, Registered, Schema};
 use crate::types::error::Error;
 
 /// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
@@ -19,8 +19,29 @@ pub type OnTimer =
     dyn Fn(Admission, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 /// Gets a durable message. Its first commit consumes it, so it calls [`Admission::finish`] before it returns `Ok`, or the message stays.
-pub type OnMessage =
-    dyn Fn(Admission, Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+pub type OnMessage = dyn Fn(Admission, Bytes, Option<RejectedBy>) -> BoxFuture<'static, Result<(), Unhandled>>
+    + Send
+    + Sync;
+
+/// Why a message has not taken effect.
+pub enum Unhandled {
+    /// It is retried.
+    Failed(String),
+    /// It is refused for good, with a status and a reason (rule E29).
+    Rejected(u16, String),
+}
+
+/// Comes with a message that returns to its sender.
+pub struct RejectedBy {
+    /// The receiver's kind.
+    pub kind: KindName,
+    /// The receiver's key.
+    pub key: Bytes,
+    /// The status of its response.
+    pub status: Option<u16>,
+    /// The start of its response's body.
+    pub reason: String,
+}
 
 /// Gets an attempt, which is also [in the admission](Admission::job).
 pub type OnJob =
@@ -41,16 +62,25 @@ impl Handle for Inbox {
         _: &'a Schema,
         message: State,
     ) -> BoxFuture<'a, Result<Returned, Error>> {
-        Box::pin(async move {
-            let execution = Execution::required()?;
-            let entity = BlobRef::of(&execution, kind_of(&execution.request));
-            let Admitted::New(mut admission) = entity.admit(None, true).await? else {
-                unreachable!("there is no idempotency key");
-            };
-            admission.duty = execution.request.duty.clone();
-            let handled = self.0(admission, message.data).await;
-            Ok(Returned::without_reply(handled))
-        })
+        Box::pin(deliver(self.0.clone(), message, None))
+    }
+}
+
+async fn deliver(
+    on_message: Arc<OnMessage>,
+    message: State,
+    by: Option<RejectedBy>,
+) -> Result<Returned, Error> {
+    let execution = Execution::required()?;
+    let entity = BlobRef::of(&execution, kind_of(&execution.request));
+    let Admitted::New(mut admission) = entity.admit(None, true).await? else {
+        unreachable!("there is no idempotency key");
+    };
+    admission.duty = execution.request.duty.clone();
+    match on_message(admission, message.data, by).await {
+        Ok(()) => Ok(Returned::Success(Bytes::new())),
+        Err(Unhandled::Failed(reason)) => Ok(Returned::Failure(reason.into())),
+        Err(Unhandled::Rejected(status, reason)) => Err(Error::rejected(Some(status), reason)),
     }
 }
 
@@ -71,9 +101,22 @@ impl EntitiesBuilder {
             kind: KIND.to_owned(),
             can_be_sent: true,
             schema: Schema::new(MESSAGE),
-            handle: Box::new(Inbox(on_message)),
+            handle: Box::new(Inbox(on_message.clone())),
         };
         self.kinds.handlers.insert(MESSAGE, handler);
+        let on_rejected: Box<OnRejected> = Box::new(move |_, notice| {
+            let (kind, key) = notice.receiver.as_entity().unwrap_or_default();
+            let by = RejectedBy {
+                kind: kind.parse().unwrap_or_default(),
+                key,
+                status: notice.status,
+                reason: notice.reason,
+            };
+            Box::pin(deliver(on_message.clone(), notice.message.body, Some(by)))
+        });
+        self.kinds
+            .rejections
+            .insert(KIND.to_owned(), [(MESSAGE, on_rejected)].into());
         self
     }
 

@@ -27,6 +27,8 @@ pub struct Blob {
     pub(super) derived: BTreeSet<String>,
     /// Whether `stored` was not durable when it was read.
     pub(super) is_pending: bool,
+    /// Whether the program has set the value, even if that has changed nothing.
+    pub(super) is_written: bool,
 }
 
 impl Blob {
@@ -51,6 +53,11 @@ impl Blob {
         Some(Box::pin(async move {
             durable.await.map_err(|_| shell.custody.unavailable())
         }))
+    }
+
+    /// Whether the stored expiry has passed since the entity was locked.
+    pub fn has_expired(&self) -> bool {
+        self.stored.is_expired(self.entity.shell.node.now_ms())
     }
 
     /// Fails if the entity has expired under this lock, and a snapshot has seen that (rule E15a).
@@ -94,6 +101,7 @@ impl Blob {
 
     /// Replaces the value. After an error the transaction cannot be committed.
     pub fn put(&mut self, value: Vec<u8>) -> Result<(), Error> {
+        self.is_written = true;
         self.content_mut().state = Some(State {
             version: BYTES_VERSION,
             // Without the spare capacity, which the memory budget would not see.
@@ -107,11 +115,18 @@ impl Blob {
         self.transaction.draft_mut().delete();
     }
 
-    /// Sends a durable message to another entity.
-    pub fn send(&mut self, kind: &KindName, key: &[u8], data: Bytes, delay: Duration) {
+    /// Sends a durable message to another entity. If it `notifies`, this one is told of a rejection.
+    pub fn send(
+        &mut self,
+        kind: &KindName,
+        key: &[u8],
+        data: Bytes,
+        delay: Duration,
+        notifies: bool,
+    ) {
         let shell = &self.entity.shell;
         self.transaction.draft_mut().writer(&shell.records).send(
-            shell.kinds.address(Some(kind.as_str()), MESSAGE),
+            shell.kinds.address(Some(kind.as_str()), MESSAGE, notifies),
             key,
             delay,
             |_| {
@@ -173,7 +188,7 @@ impl Blob {
 
     /// Sets a timer for a time since 1970. After an error the transaction cannot be committed.
     pub fn set_timer(&mut self, name: &str, due: Duration) -> Result<(), Error> {
-        self.content_mut().set_timer(name, crate::later(0, due));
+        self.writer().set_timer(name, crate::later(0, due));
         self.content().check_limits()
     }
 

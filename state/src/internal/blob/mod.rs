@@ -6,6 +6,7 @@ mod admission;
 mod handlers;
 mod locked;
 mod steps;
+mod tail;
 mod terms;
 
 use std::sync::Arc;
@@ -41,10 +42,12 @@ pub use crate::shell::transaction::steps::results::Step;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
+pub use crate::wire::causes::{Cause, DerivedCall};
 pub use admission::{Admission, Admitted, IdempotencyKey};
-pub use handlers::{OnJob, OnMessage, OnTimer};
+pub use handlers::{OnJob, OnMessage, OnTimer, RejectedBy, Unhandled};
 pub use locked::Blob;
 pub use steps::job_outcome;
+pub use tail::{LogCursor, LogPage};
 pub use terms::OnIndex;
 
 /// The name of the default kind. Part of the stored format.
@@ -180,6 +183,11 @@ impl BlobRef {
     /// The key for logs: a hash of it after [`redact_keys`].
     pub fn redacted_key(&self) -> String {
         shown_key(&self.key)
+    }
+
+    /// The epoch of the key's shard.
+    pub fn epoch(&self) -> funk::Epoch {
+        self.owned.epoch
     }
 
     /// The key's shard.

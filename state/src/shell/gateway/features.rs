@@ -54,6 +54,11 @@ impl Gateway {
         )
     }
 
+    /// Fails unless all nodes have rule E29, which came with the same version.
+    pub(crate) fn check_rejections(&self) -> Result<(), Error> {
+        self.check_version("rejections of messages", since::WORKFLOWS)
+    }
+
     pub(crate) fn has_workflows(&self) -> bool {
         self.check_workflows().is_ok()
     }

@@ -116,6 +116,17 @@ impl Inspector {
                 transaction.commit(&self.records, Commit::default()).await?;
                 Ok(Bytes::new())
             }
+            Inspect::ResendRejected(ref kind, id) | Inspect::DiscardRejected(ref kind, id) => {
+                let (records, entity) = (&self.records, RecordKey::checked(kind, key)?);
+                let resends = matches!(call, Inspect::ResendRejected(..));
+                let mut transaction = Transaction::open(records, owned, &entity, None).await?;
+                let is_found = transaction
+                    .draft_mut()
+                    .take_rejected(records, id, resends)
+                    .await?;
+                transaction.commit(records, Commit::default()).await?;
+                Ok(encode(&is_found))
+            }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::ImportEntity(kind, content, head) => {
                 self.gateway

@@ -6,6 +6,7 @@ use funk::NodeId;
 pub(crate) enum Count {
     MessageHandled,
     MessageFailed,
+    MessageRejected,
     JobStarted,
     JobFailed,
     JobCrashed,
@@ -21,7 +22,7 @@ pub(crate) enum Count {
 
 /// In the order of [`Count`].
 #[cfg(feature = "metrics")]
-const COUNTERS: [(&str, &str); 13] = [
+const COUNTERS: [(&str, &str); 14] = [
     (
         "funk_entities_messages_total",
         "Durable messages that were handled.",
@@ -29,6 +30,10 @@ const COUNTERS: [(&str, &str); 13] = [
     (
         "funk_entities_message_failures_total",
         "Failed attempts to handle a durable message.",
+    ),
+    (
+        "funk_entities_messages_rejected_total",
+        "Durable messages that their handlers refused for good.",
     ),
     (
         "funk_entities_job_attempts_total",

@@ -7,10 +7,10 @@ use funk::OwnedShard;
 
 use super::Records;
 use crate::engine::health::OUTAGE_TIMEOUT;
-#[cfg(feature = "http")]
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Denied, Hold, Reset, View, Wait};
 use crate::format::record::{RecordKey, Subject};
+use crate::mutants::{Mutant, mutated};
 use crate::shell::shards::{SharedShard, State, Woken};
 use crate::types::error::{Error, ErrorKind};
 
@@ -207,6 +207,23 @@ impl Records {
     fn recorded_reply(&self, held: &Held, subject: Subject) -> Result<Option<Bytes>, Abort> {
         let now_ms = self.node.now_ms();
         held.step(|shard, hold| shard.recorded_reply(hold, &subject, now_ms))
+    }
+
+    /// Waits until the position of a message is durable. Before that, a crash would give it another (rule E28).
+    pub(crate) async fn await_position(
+        &self,
+        owned: OwnedShard,
+        duty: Option<&Duty>,
+    ) -> Result<(), Error> {
+        let Some(Duty::Message(inbox, ..)) = duty.filter(|_| !mutated(Mutant::CauseNotDurable))
+        else {
+            return Ok(());
+        };
+        let shard = self.shards.get(owned.shard)?;
+        let woken = shard
+            .step(|shard| Ok::<_, Reset>(shard.sync([inbox])?.map(|ticket| shard.wait(ticket))));
+        let synced = async { durable(woken?).await };
+        synced.await.map_err(|_| self.custody.unavailable())
     }
 
     /// Waits for the shard's claim. No kind has the empty name.

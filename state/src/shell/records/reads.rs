@@ -230,7 +230,7 @@ impl Records {
     ) -> Result<(Content, Life), Error> {
         let content = self.snapshot(owned, key).await?;
         let shard = self.shards.get(owned.shard)?;
-        let life = shard.step(|shard| shard.life(key, !content.is_empty()));
+        let life = shard.step(|shard| shard.life(key, content.exists()));
         Ok((content, life))
     }
 }

@@ -1,7 +1,8 @@
-//! Takes durable messages into their inboxes, and runs their handlers (rule E17).
+//! Takes durable messages into their inboxes, and runs their handlers (rules E17 and E29).
 
 use std::time::Duration;
 
+use funk::transport::BoxFuture;
 use funk::{OwnedShard, ShardGuard};
 use futures_util::FutureExt;
 
@@ -14,12 +15,16 @@ use crate::format::head::StoredMessage;
 use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, last_number};
 use crate::format::record::RecordKey;
-use crate::shell::execution::Request;
+use crate::format::rejected::{NOTICE, Notice, type_of};
+use crate::shell::execution::{Request, Returned};
 use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::shell::records::reads::Layers;
 use crate::shell::shards::owned;
+use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
+use crate::types::error::{Context, Error};
+use crate::types::limits::MAX_REJECTED_MESSAGES;
 use crate::types::position::Position;
 
 const MESSAGES_PER_STEP: usize = 256;
@@ -95,6 +100,7 @@ impl Scheduler {
             let attempt = std::mem::take(&mut failures).saturating_add(1);
             let duty = Duty::Message(inbox.hold.clone(), position, row.len(), attempt);
             let handled = self.handle(owned, &entity, duty, row).await;
+            let handled = handled.map_err(|error| error.to_string());
             // A move is no failure of the message.
             if guard.draining().now_or_never().is_some() {
                 return None;
@@ -129,22 +135,70 @@ impl Scheduler {
         entity: &RecordKey,
         duty: Duty,
         row: &[u8],
-    ) -> Result<(), String> {
-        let StoredMessage { name, body } =
-            StoredMessage::decode(row).map_err(|error| error.to_string())?;
-        let (kind, key) = entity.as_entity().ok_or("its key is corrupt")?;
-        let handler = self
-            .kinds
-            .handler(&name)
-            .map_err(|error| error.to_string())?;
+    ) -> Result<(), Error> {
+        let message = StoredMessage::decode(row)?;
+        let (kind, key) = entity
+            .as_entity()
+            .ok_or_else(|| Error::invalid("its key is corrupt"))?;
+        let request = Request::background(owned, key, None, Some(duty.clone()));
+        let Err(error) = self
+            .run_once(request, self.handler_of(kind, &message)?)
+            .await
+        else {
+            return Ok(());
+        };
+        let Context::Rejected(status) = error.context else {
+            return Err(error);
+        };
+        let (records, reason) = (&self.records, error.to_string());
+        let kept = Box::pin(async {
+            let mut transaction = Transaction::open(records, owned, entity, Some(&duty)).await?;
+            let kept = transaction
+                .draft_mut()
+                .keep_rejected(records, message, status, &reason)
+                .await?;
+            transaction
+                .commit(records, Commit::for_duty(Some(&duty)))
+                .await
+                .map(|()| kept + 1)
+        });
+        let kept = kept.await.map_err(|error| {
+            error.map_message(|text| format!("its rejection cannot be stored: {text}"))
+        })?;
+        self.node.counters().count(Count::MessageRejected);
+        if kept == MAX_REJECTED_MESSAGES {
+            tracing::warn!(node = %self.node.name(), %entity, kept, reason, "an entity has too many rejected messages; each further one deletes the oldest");
+        } else if kept.is_power_of_two() {
+            tracing::info!(node = %self.node.name(), %entity, kept, reason, "a message was rejected; see `funk state messages --rejected`");
+        }
+        Ok(())
+    }
+
+    /// The handler of a message to an entity of this kind.
+    fn handler_of(
+        &self,
+        kind: &str,
+        message: &StoredMessage,
+    ) -> Result<BoxFuture<'_, Result<Returned, Error>>, Error> {
+        let name = type_of(&message.name);
+        if name == NOTICE {
+            let notice: Notice = postcard::from_bytes(&message.body.data)
+                .map_err(|_| Error::invalid("the notice of a rejection is corrupt"))?;
+            let name = type_of(&notice.message.name);
+            let missing =
+                || Error::invalid(format!("the kind {kind:?} has no `on_rejected` for {name}"));
+            let handler = self.kinds.on_rejected(kind, name).ok_or_else(missing)?;
+            return Ok(handler(&self.kinds.handler(name)?.schema, notice));
+        }
+        let handler = self.kinds.handler(name)?;
         if handler.kind != self.kinds.registered_as(kind) {
-            return Err(format!(
+            return Err(Error::invalid(format!(
                 "{name} was sent to the kind {kind:?}, but {:?} handles it",
                 handler.kind
-            ));
+            )));
         }
-        let request = Request::background(owned, key, None, Some(duty));
-        self.run_once(request, handler.handle.deliver(&handler.schema, body))
-            .await
+        Ok(handler
+            .handle
+            .deliver(&handler.schema, message.body.clone()))
     }
 }

@@ -67,7 +67,7 @@ impl Scheduler {
         &self,
         request: Request,
         handler: impl Future<Output = Result<Returned, Error>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         let mut handler = Some(handler);
         let fired = self.shell.execute(request, move || handler.take());
         let fired = self
@@ -75,12 +75,11 @@ impl Scheduler {
             .environment()
             .timeout(HANDLER_TIMEOUT, fired)
             .await;
-        match fired.ok_or("the handler timed out")? {
-            Ok(Outcome::New(Returned::Failure(reason))) => {
-                Err(String::from_utf8_lossy(&reason).into_owned())
+        match fired.ok_or_else(|| Error::invalid("the handler timed out"))?? {
+            Outcome::New(Returned::Failure(reason)) => {
+                Err(Error::invalid(String::from_utf8_lossy(&reason)))
             }
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            _ => Ok(()),
         }
     }
 }

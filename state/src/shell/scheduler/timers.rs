@@ -257,9 +257,10 @@ impl Scheduler {
             .ok()?;
         let random = node.environment().next_seed();
         let now = self.node.now();
+        let has_firings = self.gateway.has_workflows();
         let failures = lock.step(|shard, lock| {
             shard.check(&held.hold)?;
-            shard.postpone(lock, &due, duration, random, now)
+            shard.postpone(lock, &due, has_firings, duration, random, now)
         });
         drop(lock);
         if let Ok(Some(failures)) = failures {
@@ -295,5 +296,6 @@ impl Scheduler {
         let request = Request::background(owned, key, Some(due.clone()), None);
         self.run_once(request, (registered.fire)(kind, due.clone()))
             .await
+            .map_err(|error| error.to_string())
     }
 }

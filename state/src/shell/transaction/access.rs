@@ -23,7 +23,7 @@ use crate::store::Scan;
 use crate::types::error::Error;
 use crate::types::ids::CollectionId;
 use crate::types::items::Items;
-use crate::types::limits::{MAX_ITEM_BYTES, MAX_ROW_BYTES};
+use crate::types::limits::{MAX_ITEM_BYTES, MAX_RETURNED_MESSAGE_BYTES, MAX_ROW_BYTES};
 use crate::types::position::Position;
 use crate::wire::encode;
 use crate::{later, lock};
@@ -47,6 +47,8 @@ pub(crate) struct Address<'a> {
     pub(crate) kind: &'a str,
     pub(crate) name: &'a str,
     pub(crate) version: u32,
+    /// Whether the sender is told of a rejection.
+    pub(crate) notifies: bool,
 }
 
 pub(crate) trait Read {
@@ -287,6 +289,16 @@ impl Writer<'_> {
         }
     }
 
+    /// Sets a timer that fires once.
+    pub(crate) fn set_timer(&mut self, name: &str, due_ms: u64) {
+        self.content.set_timer(name, due_ms);
+        // An earlier firing may have been due at the same time (rule E28).
+        if due_ms <= self.records.node.now_ms() && self.records.gateway.has_workflows() {
+            self.content
+                .set_firing(name, Some(self.records.node.new_id()));
+        }
+    }
+
     /// Returns whether that has changed the timer.
     pub(crate) fn repeat_timer(&mut self, name: &str, rule: &Rule) -> bool {
         let mut is_new = false;
@@ -376,33 +388,44 @@ impl Writer<'_> {
         delay: Duration,
         body: impl FnOnce(u32) -> Result<State, Error>,
     ) {
-        self.attempt(
-            |Self {
-                 records, changes, ..
-             }| {
-                let Address {
-                    kind,
-                    name,
-                    version,
-                } = address?;
-                let body = body(version)?;
-                check_row(&body)?;
-                changes.edits.send(Outgoing {
-                    epoch_offset: records.custody.epoch_offset(),
-                    shard: records
-                        .node
-                        .cluster()?
-                        .shard_of(key)
-                        .ok_or_else(Error::moving)?,
-                    receiver: RecordKey::entity(kind, key)?,
-                    delayed_until_ms: (!delay.is_zero())
-                        .then(|| later(records.node.now_ms(), delay)),
-                    message: encode(&StoredMessage {
-                        name: name.to_owned(),
-                        body,
-                    }),
-                })
-            },
+        self.attempt(|writer| {
+            let Address {
+                kind,
+                name,
+                version,
+                notifies,
+            } = address?;
+            let mut message = StoredMessage {
+                name: name.to_owned(),
+                body: body(version)?,
+            };
+            check_row(&message.body)?;
+            if notifies {
+                writer.records.gateway.check_rejections()?;
+                let what = "the size in bytes of a message whose sender is told of a rejection";
+                Error::check_size(what, message.body.data.len(), MAX_RETURNED_MESSAGE_BYTES)?;
+                message.set_sender(writer.key);
+            }
+            writer.send_stored(RecordKey::entity(kind, key)?, &message, delay)
+        });
+    }
+
+    pub(super) fn send_stored(
+        &mut self,
+        receiver: RecordKey,
+        message: &StoredMessage,
+        delay: Duration,
+    ) -> Result<(), Error> {
+        let (node, key) = (
+            &self.records.node,
+            receiver.routing_key().unwrap_or_default(),
         );
+        self.changes.edits.send(Outgoing {
+            epoch_offset: self.records.custody.epoch_offset(),
+            shard: node.cluster()?.shard_of(&key).ok_or_else(Error::moving)?,
+            receiver,
+            delayed_until_ms: (!delay.is_zero()).then(|| later(node.now_ms(), delay)),
+            message: encode(message),
+        })
     }
 }

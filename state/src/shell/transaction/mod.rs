@@ -5,12 +5,14 @@
 //! | this one | locks and loads an entity, and commits (rules E2, E5 and E6) |
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
+//! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
 //! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W10 |
 
 pub(crate) mod access;
 pub(crate) mod attempt;
 mod changes;
 pub(crate) mod draft;
+mod rejections;
 pub(crate) mod steps;
 
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Rules E14 to E19, with an entity whose handlers are closures of the test.
 
 mod backlogs;
+mod calls;
 mod collections;
 mod following;
 mod imports;
@@ -9,6 +10,7 @@ mod lagging;
 mod messages;
 mod operators;
 mod processes;
+mod rejections;
 mod space;
 mod steps;
 mod subscriptions;

@@ -212,3 +212,26 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
         assert!(status == 200 && retry.frame().await.is_none());
     });
 }
+
+#[test]
+fn e24_a_tail_outlives_the_owner_and_its_log_but_not_its_entity() {
+    on_both_stores(async |mut world| {
+        world.change("a", async |mut room| room.value = 1).await;
+        world.post("a", 0..1).await;
+        let other = &world.nodes[&world.owner(world.key_apart_from("a"))];
+        let client = EntityClient::from(other.cluster.clone());
+        let mut posts = client.tail("room", "a", &POSTS, Start::First);
+        assert_eq!(take(&mut posts, 1).await, [0]);
+        world.stop(world.owner("a")).await;
+        world.post("a", 1..2).await;
+        assert_eq!(take(&mut posts, 1).await, [1]);
+        world
+            .change("a", async |mut room| POSTS.clear(&mut room))
+            .await;
+        assert_eq!(error(&mut posts).await, ErrorKind::Trimmed);
+        world.change("a", async |mut room| room.delete()).await;
+        world.post("a", 2..3).await;
+        assert_eq!(error(&mut posts).await, ErrorKind::Cancelled);
+        assert!(posts.next().await.is_none());
+    });
+}

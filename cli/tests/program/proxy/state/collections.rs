@@ -365,10 +365,7 @@ fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
     let flags = format!("{} --state {}", super::ALONE, postgres.url());
     let proxy = Puppet::start_by(&scratch, &["env", "FUNK_ROUTE=/p state=pipelined"], &flags);
     proxy.store("k", "old");
-    let stall = "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END';
-        CREATE TRIGGER stall BEFORE INSERT ON funk_state FOR EACH ROW WHEN (position('doomed' IN NEW.value) > 0) EXECUTE FUNCTION stall()";
-    postgres.write("stall.sql", stall);
-    postgres.restore(&postgres.dir.join("stall.sql"));
+    stall_doomed_values(&postgres);
 
     let (mut writer, mut handler) = proxy.call("POST /p/k", "");
     respond_with(
@@ -396,4 +393,12 @@ fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
         client.read().is(503, "unavailable");
     }
     writer.read().is(502, "");
+}
+
+/// No commit of a value with the word `doomed` ends.
+pub(super) fn stall_doomed_values(postgres: &Postgres) {
+    let stall = "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END';
+        CREATE TRIGGER stall BEFORE INSERT ON funk_state FOR EACH ROW WHEN (position('doomed' IN NEW.value) > 0) EXECUTE FUNCTION stall()";
+    postgres.write("stall.sql", stall);
+    postgres.restore(&postgres.dir.join("stall.sql"));
 }

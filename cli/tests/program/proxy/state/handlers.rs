@@ -6,14 +6,14 @@ use crate::common::Scratch;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-fn with_carts(scratch: &Scratch) -> Puppet {
+pub(super) fn with_carts(scratch: &Scratch) -> Puppet {
     let file = scratch.join("routes.toml");
     std::fs::write(&file, r#"route = ["/carts/{key} kind=cart"]"#).unwrap();
     Puppet::alone(scratch, &format!("--state log --config {file}"))
 }
 
 /// Responds as an SDK does at `/.funk`.
-fn succeed(handler: &mut Handler, body: &str) {
+pub(super) fn succeed(handler: &mut Handler, body: &str) {
     let length = body.len();
     handler.peer.write(&format!(
         "HTTP/1.1 200 X\r\nfunk-changes: []\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -21,7 +21,7 @@ fn succeed(handler: &mut Handler, body: &str) {
 }
 
 /// Lets a request use the state, and returns what its client gets after a 200.
-fn request(proxy: &Puppet, path: &str, work: impl FnOnce(&Handler)) -> Message {
+pub(super) fn request(proxy: &Puppet, path: &str, work: impl FnOnce(&Handler)) -> Message {
     let (mut client, mut handler) = proxy.call(&format!("POST {path}"), "");
     work(&handler);
     handler.respond(200, "");

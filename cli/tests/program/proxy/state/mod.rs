@@ -2,6 +2,7 @@
 
 mod backups;
 mod callers;
+mod calls;
 mod collections;
 mod examples;
 mod following;
@@ -15,10 +16,13 @@ mod operations;
 mod overload;
 mod puppet;
 mod receipts;
+mod rejections;
 mod released;
 mod repairs;
+mod saves;
 mod steps;
 mod streams;
+mod tails;
 mod timers;
 mod upgrade;
 mod waiting;

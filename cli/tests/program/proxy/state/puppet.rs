@@ -103,6 +103,13 @@ pub(super) fn send(address: &str, request: &str, headers: &str, body: &[u8]) -> 
     peer
 }
 
+/// Sends a request to a state URL.
+pub(super) fn send_to(method: &str, url: &str, headers: &str, body: &[u8]) -> Peer {
+    let (address, path) = url["http://".len()..].split_once('/').unwrap();
+    assert!(address.starts_with("127.0.0.1:"), "{url}");
+    send(address, &format!("{method} /{path}"), headers, body)
+}
+
 /// A request that has reached the program.
 pub(super) struct Handler {
     pub(super) request: Message,
@@ -112,10 +119,11 @@ pub(super) struct Handler {
 impl Handler {
     /// Sends a request to the state URL, with `below` appended.
     pub(super) fn begin(&self, method: &str, below: &str, body: &[u8]) -> Peer {
-        let url = self.request.header("funk-state").unwrap();
-        let (address, token) = url["http://".len()..].split_once('/').unwrap();
-        assert!(address.starts_with("127.0.0.1:"), "{url}");
-        send(address, &format!("{method} /{token}{below}"), "", body)
+        send_to(method, &self.url(below), "", body)
+    }
+
+    pub(super) fn url(&self, below: &str) -> String {
+        self.request.header("funk-state").unwrap().to_owned() + below
     }
 
     pub(super) fn state(&self, method: &str, below: &str) -> Message {

@@ -1,0 +1,108 @@
+//! Rule E28 behind the proxy: the calls of a program that runs again.
+
+use super::KEY;
+use super::handlers::{request, succeed, with_carts};
+use super::leaving::pair_with;
+use super::puppet::{Handler, Peer, Puppet, send, send_to};
+use crate::common::Scratch;
+
+/// Calls as the SDKs do, with a key of this run for the case that none can be derived.
+fn call(caller: &Handler, key: &str, headers: &str, body: &str) -> Peer {
+    let headers = format!(
+        "funk-derive: true\r\nIdempotency-Key: {}\r\n{headers}",
+        caller.url("")
+    );
+    let url = caller.url(&format!("/call?kind=wallet&key={key}"));
+    send_to("POST", &url, &headers, body.as_bytes())
+}
+
+/// The call must reach its handler, which writes.
+fn takes_effect(owner: &Puppet, mut call: Peer, reply: &str) {
+    let mut callee = owner.next("POST /.funk");
+    callee.put(reply).is(204, "");
+    succeed(&mut callee, reply);
+    call.read().is(200, reply);
+}
+
+#[test]
+fn e28_a_request_that_runs_again_on_the_next_owner_gets_the_replies_of_its_calls() {
+    let scratch = Scratch::new("state-calls-crash");
+    let [(staying, wallet), (dying, order)] = pair_with(&scratch, ["", ""]);
+    let post = format!("POST /c/{order}");
+    let mut client = send(&staying.http, &post, KEY, b"");
+    let first = dying.next(&post);
+    for reply in ["one", "two"] {
+        takes_effect(&staying, call(&first, &wallet, "", "pay 10"), reply);
+    }
+    dying.node.signal("KILL");
+    let mut second = staying.next(&post);
+    takes_effect(&staying, call(&second, &wallet, "", "pay 5"), "other");
+    for reply in ["one", "two"] {
+        call(&second, &wallet, "", "pay 10").read().is(200, reply);
+    }
+    takes_effect(&staying, call(&second, &wallet, "", "pay 10"), "three");
+    second.respond(200, "");
+    client.read().is(200, "");
+    for headers in ["", "", "Idempotency-Key: k2\r\n"] {
+        let (_client, next) = staying.call(&post, headers);
+        takes_effect(&staying, call(&next, &wallet, "", "pay 10"), "new");
+    }
+}
+
+#[test]
+fn e28_each_message_firing_and_step_calls_once_through_its_failures() {
+    let scratch = Scratch::new("state-calls-causes");
+    let proxy = with_carts(&scratch);
+    let causes = [
+        ("POST", "/send?kind=cart&key=ann"),
+        ("PUT", "/timers/t?at=1"),
+        ("PUT", "/jobs/j"),
+    ];
+    for (method, cause) in causes.repeat(2) {
+        request(&proxy, "/carts/ann", |handler| {
+            handler.state(method, cause).is(204, "")
+        })
+        .is(200, "");
+        let pay = |caller: &Handler| {
+            let begin = |_| format!("funk-step: {}\r\n", caller.state("POST", "/steps/s").text());
+            let step = caller.request.header("funk-job").map(begin);
+            call(caller, "w", &step.unwrap_or_default(), "pay")
+        };
+        let mut failing = proxy.next("POST /.funk");
+        takes_effect(&proxy, pay(&failing), cause);
+        failing.respond(500, "x");
+        let mut retry = proxy.next("POST /.funk");
+        pay(&retry).read().is(200, cause);
+        if cause == "/jobs/j" {
+            // The step begins once more in the same attempt.
+            pay(&retry).read().is(200, cause);
+            call(&retry, "w", "funk-step: 1\r\n", "")
+                .read()
+                .is(400, "funk-step");
+        }
+        // So that the next request waits for this commit.
+        retry.put("done").is(204, "");
+        succeed(&mut retry, "");
+    }
+}
+
+#[test]
+fn e28_a_call_that_reads_or_fails_runs_again_and_its_own_status_is_marked() {
+    let scratch = Scratch::new("state-calls-statuses");
+    let proxy = with_carts(&scratch);
+    for status in [200, 503, 502, 410, 200] {
+        let (mut client, mut caller) = proxy.call("POST /carts/ann", KEY);
+        let (mut pending, mut callee) = (call(&caller, "w", "", "ask"), proxy.next("POST /.funk"));
+        let cycle = call(&callee, "w", "", "").read();
+        assert_eq!((cycle.status(), cycle.header("funk-handled")), (508, None));
+        match status {
+            200 => succeed(&mut callee, "own"),
+            _ => callee.respond(status, "own"),
+        }
+        let response = pending.read();
+        response.is(status, "own");
+        assert_eq!(response.header("funk-handled"), Some("true"));
+        caller.respond(409, "");
+        client.read().is(409, "");
+    }
+}

@@ -1,0 +1,135 @@
+//! Rule E29: messages that their handlers refuse for good.
+
+use funk::versions::VersionRange;
+use funk_state::limits::MAX_REJECTED_MESSAGES;
+use funk_state::{Rejected, RejectedMessage};
+use futures_util::TryStreamExt;
+
+use super::*;
+use crate::world::Mishap;
+
+/// Is rejected unless the room's value is at least this number.
+#[derive(Serialize, Deserialize)]
+struct Reserve(u64);
+
+impl Message for Reserve {
+    type Reply = Result<(), String>;
+}
+
+fn stock() -> Kind<Room> {
+    kind().on(async |mut room: Entity<Room>, Reserve(count)| {
+        POSTS.append(&mut room, &count);
+        match count <= room.value {
+            true => Ok(()),
+            false => Err(room.reject_message("not enough".to_owned())),
+        }
+    })
+}
+
+fn with_notices() -> EntitiesBuilder {
+    Entities::builder().kind(stock().on_rejected(
+        async |mut room: Entity<Room>, rejected: Rejected<Reserve>| {
+            assert!(rejected.key == "figs" && rejected.reason == "not enough");
+            POSTS.append(&mut room, &rejected.message.0);
+            Ok(())
+        },
+    ))
+}
+
+impl World {
+    /// Sends the counts up to `last`, and then 0.
+    async fn reserve(&self, last: u64) {
+        self.change("a", move |mut room| async move {
+            for count in (1..=last).chain([0]) {
+                room.send_after(std::time::Duration::from_secs(1), "figs", Reserve(count));
+            }
+        })
+        .await;
+    }
+
+    async fn rejected(&self) -> Vec<RejectedMessage> {
+        self.client
+            .rejected_messages(shard_of("figs"))
+            .try_collect()
+            .await
+            .unwrap()
+    }
+}
+
+#[test]
+fn e29_a_rejected_message_is_kept_reported_and_resent_once_through_failed_commits() {
+    simulate(async {
+        let tap = Tap::default();
+        let store = tap.clone();
+        let world = World::with(move || with_notices().store(store.clone())).await;
+        world.reserve(2).await;
+        for is_applied in [true, false, true] {
+            tap.plan(Mishap::Overtaken { is_applied });
+        }
+        tap.has_struck().await;
+        // Until the last of them has timed out.
+        crate::counter::sleep(20_000).await;
+        assert_eq!(world.await_posts("figs", 1).await, [0]);
+        assert_eq!(world.await_posts("a", 2).await, [1, 2]);
+        assert_eq!(
+            world.client.ask("figs", Reserve(3)).await,
+            Ok(Err("not enough".to_owned()))
+        );
+        let [first, second] = world.rejected().await.try_into().unwrap();
+        assert_eq!(
+            (first.message.state.unwrap().get(), &*first.reason),
+            ("1", "not enough")
+        );
+        world.change("figs", async |mut room| room.value = 1).await;
+        for (id, is_found) in [(first.id, true), (first.id, false), (second.id, true)] {
+            assert_eq!(
+                world.client.resend_rejected("room", "figs", id).await,
+                Ok(is_found)
+            );
+        }
+        assert_eq!(world.await_posts("a", 3).await, [1, 2, 2]);
+        assert_eq!(world.peek("figs").await.1, [0, 1]);
+        let [again] = world.rejected().await.try_into().unwrap();
+        assert_eq!(
+            world
+                .client
+                .discard_rejected("room", "figs", again.id)
+                .await,
+            Ok(true)
+        );
+        assert!(world.rejected().await.is_empty());
+    });
+}
+
+#[test]
+fn e29_rejections_wait_for_the_upgrade_and_only_the_newest_are_kept() {
+    simulate(async {
+        let mut world = World::new(|_| Some(Entities::builder().kind(stock())));
+        world.describe = Box::new(|_, builder| {
+            builder.versions(VersionRange {
+                newest: 6,
+                ..VersionRange::SPOKEN
+            })
+        });
+        world.start_all().await;
+        world.reserve(MAX_REJECTED_MESSAGES as u64 + 1).await;
+        until(async || {
+            let failing = world
+                .client
+                .failing_messages(shard_of("figs"))
+                .await
+                .unwrap();
+            failing
+                .iter()
+                .any(|first| first.last_error.contains("upgraded"))
+        })
+        .await;
+        world.stop_all().await;
+        world.describe = Box::new(|_, builder| builder);
+        world.start_all().await;
+        world.await_posts("figs", 1).await;
+        let kept = world.rejected().await;
+        assert_eq!(kept.len(), MAX_REJECTED_MESSAGES);
+        assert_eq!(kept[0].message.state.as_ref().unwrap().get(), "2");
+    });
+}
