@@ -1,81 +1,178 @@
-// Transactions outside any request. Those of one entity take turns.
+// Transactions outside any request. Those of one entity take turns, and share commits.
+import type { IncomingHttpHeaders } from 'node:http';
+import { setImmediate as nextTurn } from 'node:timers/promises';
 import { running } from './calls.js';
 import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
-import { FunkError } from './error.js';
+import { PlatformError } from './error.js';
 import { logIfIgnored } from './ignored.js';
-import { address, query, request, requireV2, secretUrl } from './protocol.js';
+import { isMergeable, Merger } from './merger.js';
+import { address, query, request, requireV2, secretUrl, submit, type Reply } from './protocol.js';
 import { Session } from './session.js';
 
 /** The proxy's default `--lock-timeout`, after which a transaction can no longer commit. */
 const MAX_TURN_MS = 30_000;
 /** Keeps a fast sender from taking all memory. */
-const MAX_WAITING = 4096;
+const MAX_WAITING = 16_384;
+/** From this length of a queue, transactions that only write are merged. */
+const MIN_BACKLOG = 16;
 
+/** The options of a transaction outside a request. */
 export interface TransactionOptions {
   /** Fail with 412 if the key has changed its owner since this epoch. */
   epoch?: string | undefined;
+  /**
+   * Let reads return what the transactions before have written, although it is not durable yet. Many updates of one value then share commits.
+   *
+   * Use it only if `work` passes what it reads to nothing but the entity, its result and `afterCommit`.
+   */
+  pipelined?: boolean | undefined;
 }
 
-/** For each entity that has transactions: the end of the last turn, how many have not ended, and the session whose turn it is. */
-const queues = new Map<string, { last: Promise<void>; length: number; session?: Session }>();
+/** The proxy's response to the beginning of a transaction. With `merger` it is that of an earlier one, which this one may join. */
+type Begun = { headers: IncomingHttpHeaders; merger?: Merger };
 
-/** Waits for the transactions that were begun before. The result ends the turn. */
-async function takeTurn(name: string): Promise<() => void> {
-  const queue = queues.get(name) ?? { last: Promise.resolve(), length: 0 };
-  // A nested transaction would wait for the one that awaits it.
-  if (queue.session?.isClosed === false && queue.session === running.getStore()) return () => {};
-  if (queue.length > MAX_WAITING) throw new FunkError(503, `${MAX_WAITING} transactions are waiting for this entity; begin them more slowly`);
-  const previous = queue.last;
-  let end = () => {};
-  queue.last = new Promise<void>((resolve) => (end = resolve)).then(() => void (--queue.length === 0 && queues.delete(name)));
-  queue.length++;
-  queues.set(name, queue);
-  await previous;
-  const timer = setTimeout(end, MAX_TURN_MS).unref();
-  return () => {
-    clearTimeout(timer);
-    end();
-  };
+/** The place of one transaction in its queue. */
+interface Turn {
+  /** The parameters that begin it. */
+  parameters: string;
+  /** Gets what the transaction before has prepared, if anything. */
+  start(begun?: Begun): void;
+  /** Its kind, if it has one. A value without terms must not be merged with the terms of another. */
+  definition: unknown;
+  session?: Session;
 }
 
-async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, epoch?: string, definition?: Definition<T>): Promise<R> {
-  const name = address(kind, key);
-  const endTurn = await takeTurn(name);
-  let session: Session | undefined;
-  try {
-    const secret = await secretUrl();
-    if (kind !== DEFAULT_KIND) requireV2(secret, 'kinds');
-    const { headers } = await request('POST', `${secret}?${name}&${query({ epoch })}`);
-    session = new Session(headers.location ?? '', 'outside');
-    session.onEnd = endTurn;
-    const queue = queues.get(name);
-    if (queue && queue.session?.isClosed !== false) queue.session = session;
-    const result = await running.run(session, work, new Entity(session, { kind, key, epoch: String(headers['funk-epoch']) }, definition));
-    await (session.isClosed ? session.ended : session.end('commit'));
-    return result;
-  } catch (error) {
-    await session?.abort();
-    throw error;
-  } finally {
-    endTurn();
+/** The transactions of one entity. */
+class Queue {
+  /** The first is running, and the others wait. */
+  readonly #turns: Turn[] = [];
+  /** Settles when all submitted transactions have their outcomes. */
+  #submitted: Promise<unknown> = Promise.resolve();
+  /** Settles when all merged transactions have their outcomes. No later one may begin before. */
+  merged: Promise<unknown> | undefined;
+  /** How many transactions have not returned. */
+  size = 0;
+
+  enter(turn: Turn): void {
+    const current = this.#turns[0]?.session;
+    // A nested transaction would wait for the one that awaits it.
+    const isNested = current?.isClosed === false && current === running.getStore();
+    if (isNested || this.#turns.push(turn) === 1) turn.start();
+  }
+
+  /** Returns whether it was this transaction's turn. */
+  leave(turn: Turn, next?: Begun): boolean {
+    if (this.#turns[0] !== turn) return false;
+    this.#turns.shift();
+    this.#turns[0]?.start(next);
+    return true;
+  }
+
+  /** Commits, and starts the next transaction as soon as this one has its place in the order. */
+  async submit(turn: Turn, url: string, body: string): Promise<Reply> {
+    const next = this.#turns[0] === turn ? this.#turns[1] : undefined;
+    let earlier: Promise<unknown> | undefined;
+    const onHead = (headers: IncomingHttpHeaders) => {
+      earlier = this.#submitted;
+      this.#submitted = outcome.catch(() => {});
+      const isHandedOver = this.leave(turn, headers.location ? { headers } : undefined);
+      if (headers.location && !isHandedOver) request('POST', `${headers.location}/rollback`).catch(() => {});
+    };
+    // The outcomes arrive on different connections, but the callbacks of `afterCommit` must run in order.
+    const outcome = submit(url, body, onHead, next?.parameters).finally(() => earlier);
+    return outcome;
+  }
+
+  /** Starts the next transaction at once, and commits these changes together with those that follow in this turn of the event loop. */
+  merge(turn: Turn, { headers, merger }: Begun, writes: string[], beginAgain: () => Promise<IncomingHttpHeaders>): Promise<Reply> | undefined {
+    const isNextAlike = this.#turns[1]?.parameters === turn.parameters && this.#turns[1].definition === turn.definition;
+    const isWorthwhile = merger ? merger.isOpen : isNextAlike && this.#turns.length >= MIN_BACKLOG;
+    if (this.#turns[0] !== turn || !isWorthwhile || !isMergeable(writes)) return undefined;
+    if (!merger) {
+      const unused = [headers.location];
+      const created = (merger = new Merger(async () => unused.pop() ?? (await beginAgain()).location ?? ''));
+      this.merged = Promise.all([this.#submitted, nextTurn()]).then(() => created.flush());
+    }
+    const outcome = merger.add(writes);
+    this.leave(turn, isNextAlike ? { headers, merger } : undefined);
+    return outcome.then(() => ({ status: 204 }));
   }
 }
 
-export function transactionOf<T, R>(definition: Definition<T>, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch }: TransactionOptions = {}): Promise<R> {
-  return logIfIgnored(run(definition.name, key, work, epoch, definition));
+const queues = new Map<string, Queue>();
+
+async function begin(kind: string, parameters: string): Promise<IncomingHttpHeaders> {
+  const secret = await secretUrl();
+  if (kind !== DEFAULT_KIND) requireV2(secret, 'kinds');
+  return (await request('POST', `${secret}?${parameters}`)).headers;
+}
+
+/** `beginAgain` begins another transaction in the same epoch. */
+function openSession(queue: Queue, turn: Turn, begun: Begun, beginAgain: () => Promise<IncomingHttpHeaders>): Session {
+  const session = new Session(begun.headers.location ?? '', 'outside');
+  session.onEnd = () => queue.leave(turn);
+  session.cursor = begun.headers['funk-cursor']?.toString();
+  // A proxy before 0.1.3 sends no cursor, and cannot share commits.
+  if (!session.cursor) return session;
+  session.submit = (url, body) => queue.submit(turn, url, body);
+  session.merge = (writes) => queue.merge(turn, begun, writes, beginAgain);
+  if (begun.merger) {
+    session.begin = async () => {
+      await queue.merged;
+      const headers = await beginAgain();
+      session.url = headers.location ?? '';
+      session.cursor = headers['funk-cursor']?.toString();
+    };
+  }
+  // Slow work is not merged: a proxy that shuts down waits only for the transactions that it knows.
+  setImmediate(() => session.isClosed || session.ready().catch(() => {}));
+  return session;
+}
+
+async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch, pipelined }: TransactionOptions, definition?: Definition<T>): Promise<R> {
+  const name = address(kind, definition?.checkKey(key) ?? key);
+  const parametersFor = (epoch?: string) => `${name}&${query({ epoch, pipelined: pipelined || undefined })}`;
+  const turn: Turn = { parameters: parametersFor(epoch), definition, start() {} };
+  const queue = queues.get(name) ?? new Queue();
+  if (queue.size > MAX_WAITING) throw new PlatformError(503, `${MAX_WAITING} transactions are waiting for this entity; begin them more slowly`);
+  queues.set(name, queue);
+  queue.size++;
+  const prepared = await new Promise<Begun | undefined>((start) => queue.enter(Object.assign(turn, { start })));
+  const leave = () => queue.leave(turn);
+  const timer = setTimeout(leave, MAX_TURN_MS).unref();
+  try {
+    if (!prepared) await queue.merged;
+    const begun = prepared ?? { headers: await begin(kind, turn.parameters) };
+    const origin = { kind, key, epoch: String(begun.headers['funk-epoch']) };
+    const session = (turn.session = openSession(queue, turn, begun, () => begin(kind, parametersFor(origin.epoch))));
+    const result = await running.run(session, work, new Entity(session, origin, definition));
+    await (session.isClosed ? session.ended : session.end('commit'));
+    return result;
+  } catch (error) {
+    await turn.session?.abort();
+    throw error;
+  } finally {
+    clearTimeout(timer);
+    leave();
+    if (--queue.size === 0) queues.delete(name);
+  }
+}
+
+export function transactionOf<T, R>(definition: Definition<T>, key: string, work: (entity: Entity<T>) => R | Promise<R>, options: TransactionOptions = {}): Promise<R> {
+  return logIfIgnored(run(definition.name, key, work, options, definition));
 }
 
 /**
  * Runs one transaction outside a request, and returns once it is durable. If `work` throws, nothing changes. The transactions that this
- * process begins for one entity run in that order.
+ * process begins for one entity run in that order, and share commits.
  *
  * Fails with status 421 if another node owns the key, 412 if the key has changed its owner since `epoch`, and 503 while it moves.
  */
 export function transaction<T, R>(
   key: string,
   work: (entity: Entity<T>) => R | Promise<R>,
-  { epoch, kind = DEFAULT_KIND }: TransactionOptions & { kind?: string } = {},
+  { kind = DEFAULT_KIND, ...options }: TransactionOptions & { kind?: string } = {},
 ): Promise<R> {
-  return logIfIgnored(run(kind, key, work, epoch));
+  return logIfIgnored(run(kind, key, work, options));
 }

@@ -64,7 +64,7 @@ pub(crate) struct Notes {
 /// The wait that has no outcome yet.
 #[derive(Clone)]
 pub(crate) struct PendingWait {
-    pub(super) name: String,
+    pub(in crate::shell) name: String,
     pub(super) takes_signal: bool,
     pub(super) deadline: Deadline,
     /// The step of the race that has failed first.
