@@ -66,6 +66,22 @@ impl Kind {
     }
 }
 
+/// What a seed is mostly about. They take turns, so that any three seeds in a row have all.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Theme {
+    AimedCrashes,
+    /// Keys leave their nodes and return. A crash would erase the stale memory that this reveals.
+    Moves,
+    /// Many random faults, which overlap.
+    Disorder,
+}
+
+impl Theme {
+    pub(crate) fn of(seed: u64) -> Self {
+        [Self::AimedCrashes, Self::Moves, Self::Disorder][(seed % 3) as usize]
+    }
+}
+
 /// What an aimed fault waits for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Target {
@@ -245,7 +261,7 @@ impl Faults {
         }
     }
 
-    /// Gives some seeds wrong clocks, a move of shards, and a slow or a full disk.
+    /// Gives some seeds wrong clocks, moves of shards, and a slow or a full disk.
     pub(crate) fn add_machine_faults(&mut self, seed: u64, nodes: &[NodeId], span: Duration) {
         if span.is_zero() {
             return;
@@ -266,18 +282,26 @@ impl Faults {
                 add(Kind::Clock, node, 0, random.between(1, MAX_CLOCK_ERROR_MS));
             }
         }
-        // A move comes late, when fewer aimed crashes erase what its node remembers.
-        for (kind, share, from, millis) in [
-            (Kind::Move, 0.8, half, 800),
-            (Kind::SlowDisk, 0.15, 0, 1_000),
-            (Kind::FullDisk, 0.1, 0, 2_000),
-        ] {
+        let moves = if Theme::of(seed) == Theme::Moves {
+            span.as_secs()
+        } else {
+            0
+        };
+        for (second, node) in (0..moves).zip(nodes.iter().cycle()) {
+            add(
+                Kind::Move,
+                node,
+                second * 1_000 + random.below(400),
+                random.between(400, 800),
+            );
+        }
+        for (kind, share, millis) in [(Kind::SlowDisk, 0.15, 1_000), (Kind::FullDisk, 0.1, 2_000)] {
             if random.chance(share) {
                 let node = &nodes[random.below(nodes.len() as u64) as usize];
                 add(
                     kind,
                     node,
-                    random.between(from, half * 3 / 2),
+                    random.below(half),
                     random.between(millis, 2 * millis),
                 );
             }

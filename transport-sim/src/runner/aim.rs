@@ -12,11 +12,11 @@ use funk_history::trace::Hold;
 
 use super::recording::with;
 use super::timeline::Topic;
-use crate::fault_list::{Fault, Kind, Target};
+use crate::fault_list::{Fault, Kind, Target, Theme};
 use crate::network::scramble;
 use crate::random::Random;
 
-/// Lets the effects of one fault show before the next is chosen.
+/// From the end of one fault to the next. Faults that overlap take the quorum away, and then no key moves.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Bounds the cost of a program with many moments.
 const MAX_CHOSEN: usize = 24;
@@ -31,8 +31,7 @@ const KINDS: [Kind; 6] = [
     Kind::PowerCut,
     Kind::Pause,
 ];
-/// Every fourth seed aims no crash, because a crash erases the stale memory of a node.
-const KINDS_WITHOUT_CRASH: [Kind; 2] = [Kind::Pause, Kind::Move];
+const KINDS_WITHOUT_CRASH: [Kind; 3] = [Kind::Pause, Kind::Move, Kind::Move];
 
 /// Where in a handler a moment is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -148,7 +147,7 @@ impl Aim {
         if u64::from(target.visit) < random.pick(&[1, 1, 1, 1, 1, 2, 3, 6]) {
             return None;
         }
-        let kind = random.pick(if self.seed? % 4 == 3 {
+        let kind = random.pick(if Theme::of(self.seed?) == Theme::Moves {
             &KINDS_WITHOUT_CRASH
         } else {
             &KINDS
@@ -165,7 +164,13 @@ impl Aim {
             duration: Duration::from_millis(millis),
             target: Some(target),
         };
-        self.next_choice = now + MIN_INTERVAL;
+        self.next_choice = now
+            + MIN_INTERVAL
+            + if kind == Kind::Move {
+                MOVE_HOLD
+            } else {
+                fault.duration
+            };
         self.chosen.push(fault.clone());
         Some(fault)
     }

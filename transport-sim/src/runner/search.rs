@@ -12,6 +12,7 @@ use super::run::{Options, Run, Test, cause};
 use super::timeline::Timeline;
 use super::{Divergence, Report, Summary, Sweep, parse_seeds};
 use crate::cluster::node_name;
+use crate::fault_list::Theme;
 use crate::{Failure, Faults};
 
 pub(super) const SEEDS_VARIABLE: &str = "FUNK_SIM_SEEDS";
@@ -312,7 +313,7 @@ impl Runner {
         let random = || {
             let mut faults = Faults::random(seed, &names, self.fault_duration);
             // Under all of them a cluster serves so little that few moments are reached.
-            if self.aims && self.varies_machines && seed % 3 != 2 {
+            if self.aims && self.varies_machines && Theme::of(seed) != Theme::Disorder {
                 faults.list.truncate(1);
             }
             if self.varies_machines {

@@ -43,24 +43,14 @@ impl Findings {
     }
 }
 
-/// Books and changes the price until the faults have ended. Returns each booking, and whether it is paid.
-async fn book(
-    cluster: &TestCluster,
-    show: &'static str,
-    findings: &Findings,
-) -> Vec<(String, bool)> {
-    let (http, path, mut bookings) = (cluster.http(), format!("/shows/{show}/price"), Vec::new());
-    let mut is_last = false;
-    while !is_last {
-        let number = bookings.len() + 1;
-        let price = http
-            .post(&path, number.to_string())
-            .await
-            .body()
-            .parse()
-            .unwrap();
-        findings.compare("new price", show, price, number);
-        let (id, is_paid) = (format!("{show}-{number}"), number % 4 != 2);
+/// Books until the faults have ended. Returns each booking, and whether it is paid.
+async fn book(cluster: &TestCluster, show: &'static str) -> Vec<(String, bool)> {
+    let (http, mut bookings) = (cluster.http(), Vec::new());
+    while !cluster.is_healed() {
+        let (id, is_paid) = (
+            format!("{show}-{}", bookings.len()),
+            bookings.len() % 4 != 1,
+        );
         assert_eq!(
             http.post(&format!("/bookings/{id}"), "").await.status(),
             200
@@ -74,12 +64,23 @@ async fn book(
             );
         }
         bookings.push((id, is_paid));
-        cluster.sleep(Duration::from_millis(600)).await;
-        is_last = cluster.is_healed();
-        if is_last {
-            // Shards return to their nodes.
-            cluster.sleep(Duration::from_millis(300)).await;
-        }
+        cluster.sleep(Duration::from_millis(900)).await;
+    }
+    bookings
+}
+
+/// Changes a price and reads it, until the faults have ended.
+async fn change_price(cluster: &TestCluster, show: &str, findings: &Findings) {
+    let (http, path) = (cluster.http(), format!("/shows/{show}/price"));
+    for wanted in (1..).take_while(|_| !cluster.is_healed()) {
+        let price = http
+            .post(&path, format!("{wanted}"))
+            .await
+            .body()
+            .parse()
+            .unwrap();
+        findings.compare("new price", show, price, wanted);
+        cluster.sleep(Duration::from_millis(250)).await;
         findings.compare(
             "current price",
             show,
@@ -87,14 +88,13 @@ async fn book(
             price,
         );
     }
-    bookings
 }
 
 async fn examine(cluster: &TestCluster, outside: &Outside) -> Vec<String> {
     let findings = Findings::default();
-    let bookings = join_all(SHOWS.map(|show| book(cluster, show, &findings)))
-        .await
-        .concat();
+    let prices = join_all(SHOWS.map(|show| change_price(cluster, show, &findings)));
+    let (bookings, _) = tokio::join!(join_all(SHOWS.map(|show| book(cluster, show))), prices);
+    let bookings = bookings.concat();
     cluster.settle().await;
     let get = async |path: String| cluster.http().get(&path).await.into_body();
     let sold = join_all(SHOWS.map(|show| get(format!("/shows/{show}/sold"))))
@@ -249,25 +249,4 @@ fn long_searches_take_more_seeds_without_aimed_faults() {
             .iter()
             .any(|counts| median(counts) > 3.0)
     );
-}
-
-#[test]
-#[ignore]
-fn tmp_rates() {
-    let (check, all) = (Check::new(0..1), Mutex::new(Vec::new()));
-    Sweep::new(0..42).each(|seed| {
-        let s = symptoms(&check, seed);
-        all.lock().unwrap().push((seed, s));
-        true
-    });
-    for (bug, s) in BUGS {
-        let v = Vec::from_iter(
-            all.lock()
-                .unwrap()
-                .iter()
-                .filter(|it| it.1.contains(s))
-                .map(|it| it.0),
-        );
-        println!("{bug:?} {} {v:?}", v.len());
-    }
 }
