@@ -2,9 +2,9 @@
 
 import asyncio
 
-import httpx2
 import pytest
 from funk_cluster import FunkError, _wire
+from funk_cluster._connections import Request
 
 SIZED = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nabcd"
 CHUNKED = b"HTTP/1.1 202 Accepted\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n3\r\nbcd\r\n0\r\n\r\n"
@@ -24,7 +24,7 @@ async def fetch_twice(response: bytes, key: str = "a") -> list[bytes]:
 
     bodies = []
     async with await asyncio.start_server(respond, "127.0.0.1") as server:
-        request = httpx2.Request("GET", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", headers={"idempotency-key": key})
+        request = Request("GET", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", headers={"idempotency-key": key})
         for _ in range(2):
             bodies.append((await _wire.arun(_wire.exchange(request))).content)
             await closed.get()

@@ -3,13 +3,16 @@
 import asyncio
 import resource
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
-from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _wire, transaction
+from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _backlog, _wire, transaction
 from funk_cluster.testing import Cluster, start
-from websockets.asyncio.client import connect
+from websockets import InvalidStatus
+from websockets.asyncio.client import ClientConnection, connect
 
 
 def post(key: str, *texts: str, keep: int = 100) -> Log[str]:
@@ -90,7 +93,7 @@ def paths() -> Iterator[list[str]]:
 
     async def record(step: _wire.Step) -> object:
         if isinstance(step, _wire.Exchange):
-            sent.append(step.request.url.path.rpartition("/")[2])
+            sent.append(step.request.url.partition("?")[0].rpartition("/")[2])
         return await perform(step)
 
     with patch.object(_wire, "_aperform", record):
@@ -113,6 +116,32 @@ def test_queued_saves_take_one_request_each_and_fail_alone(key: str, paths: list
     assert paths.count("submit") == 29 and len(paths) < 36
     with transaction(key) as room:
         assert [entry.value for entry in room.log("saves", int).read()] == [*range(5), *range(6, 30)]
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_backlog_of_writes_is_merged_and_each_keeps_its_place_and_its_outcome(key: str, paths: list[str]) -> None:
+    invalid, raises, outdated, reads = 2, 4, 6, (8, 100)
+    stored = [number for number in range(300) if number not in (invalid, raises, outdated)]
+
+    async def save(number: int) -> None:
+        async with transaction(key, 1 << 40 if number == outdated else None) as room:
+            if number in reads:
+                assert await room.log("saves", int).indexes() == range(stored.index(number))
+            room.log("saves", int).append(number)
+            if number == invalid:
+                room.map("rows", int).put("long" * 1000, 0)
+            if number == raises:
+                raise FunkError(409, "deliberate")
+
+    async def save_all() -> list[Any]:
+        return await asyncio.gather(*map(save, range(300)), return_exceptions=True)
+
+    with patch.object(_backlog, "MAX_DELAY", 0.5):
+        errors = {number: error.status for number, error in enumerate(asyncio.run(save_all())) if error}
+    assert errors == {invalid: 413, raises: 409, outdated: 412}
+    assert len(paths) < 150
+    with transaction(key) as room:
+        assert [entry.value for entry in room.log("saves", int).read(limit=300)] == stored
 
 
 @pytest.mark.parametrize("pipelined", [False, True])
@@ -142,9 +171,17 @@ def test_a_graceful_restart_stores_the_saves_of_3000_sockets(how: str) -> None:
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
 
+    async def join(url: str) -> ClientConnection:
+        while True:
+            # An overloaded proxy responds with 503.
+            with suppress(InvalidStatus):
+                return await connect(url, proxy=None, compression=None, ping_interval=None, open_timeout=60)
+
     async def restart_full_room(funk: Cluster) -> None:
         url = f"ws{funk.url[4:]}/rooms/a/{how}"
-        sockets = [await connect(f"{url}/{user}", proxy=None, compression=None, ping_interval=None, open_timeout=60) for user in range(3000)]
+        sockets = []
+        for first in range(0, 3000, 10):
+            sockets += await asyncio.gather(*(join(f"{url}/{first + user}") for user in range(10)))
         await asyncio.to_thread(funk.restart, funk.get("/rooms/a").headers["funk-owner"])
         await asyncio.gather(*(socket.close() for socket in sockets))
 

@@ -6,9 +6,8 @@ import uuid
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import httpx2
-
 from . import _running
+from ._connections import Request
 from ._wire import FunkError, Pause, Steps, exchange, is_expired, query
 
 if TYPE_CHECKING:
@@ -50,7 +49,7 @@ class OutgoingCall:
         backoff = MIN_BACKOFF
         while True:
             try:
-                request = httpx2.Request("POST", url() + self._path, content=self._body, headers=self._headers | (cause or {}))
+                request = Request("POST", url() + self._path, content=self._body, headers=self._headers | (cause or {}))
                 return (yield from exchange(request)).content
             except FunkError as error:
                 if error.is_handled or error.status not in RETRIED_STATUSES or time.monotonic() >= deadline:

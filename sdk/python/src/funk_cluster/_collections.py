@@ -6,10 +6,9 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic
 
-import httpx2
-
 from . import _wire
 from ._codec import load
+from ._connections import Request
 from ._schema import Schema
 from ._session import Session
 from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
@@ -170,12 +169,12 @@ class BaseLog(Collection[T]):
         with self._session.reading():
             return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
 
-    def _wait(self, reader: Reader, timeout: float) -> Steps[tuple[list[Entry[T]], object]]:
-        """Returns the next entries, and the result of `on_gap` if a gap precedes them."""
+    def _wait(self, reader: Reader, timeout: float) -> Steps[tuple[list[Entry[T]], OnGap | None]]:
+        """Returns the next entries, and `on_gap` if a gap precedes them. A gap may arrive without entries."""
         session = self._session
         session.check_may_wait()
         wanted = query({"key": session.key, "kind": session.kind_name, "log": self._name, "after": reader.after, "timeout": timeout})
-        request = httpx2.Request("GET", f"{session.url_for_others()}/wait{wanted}", headers={"funk-cursor": reader.cursor})
+        request = Request("GET", f"{session.url_for_others()}/wait{wanted}", headers={"funk-cursor": reader.cursor})
         page = (yield from exchange(request)).json()
         if page.get("ended"):
             raise LogEnded(410, f"the log {self._name} has ended with its entity")
@@ -186,7 +185,7 @@ class BaseLog(Collection[T]):
             return entries, None
         if not reader.on_gap:
             raise LogTrimmed(410, f"entries of the log {self._name} were deleted before they were read; pass `on_gap` to continue")
-        return entries, reader.on_gap()
+        return entries, reader.on_gap
 
     def _read(self, start: int, limit: int) -> Steps[list[Entry[T]]]:
         entries: list[Entry[T]] = []
@@ -239,8 +238,12 @@ class Log(BaseLog[T]):
 
     def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
         _wire.check_may_block()
-        entries, _ = _wire.run(self._wait(reader, timeout))
-        return entries
+        while True:
+            entries, on_gap = _wire.run(self._wait(reader, timeout))
+            if on_gap:
+                on_gap()
+            if entries or not on_gap:
+                return entries
 
 
 class AsyncLog(BaseLog[T]):
@@ -270,7 +273,9 @@ class AsyncLog(BaseLog[T]):
                 yield entry
 
     async def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
-        entries, reporting = await _wire.arun(self._wait(reader, timeout))
-        if inspect.isawaitable(reporting):
-            await reporting
-        return entries
+        while True:
+            entries, on_gap = await _wire.arun(self._wait(reader, timeout))
+            if on_gap and inspect.isawaitable(reporting := on_gap()):
+                await reporting
+            if entries or not on_gap:
+                return entries

@@ -5,24 +5,46 @@ a room of thousands. The proxy is the only peer, so this needs no TLS, redirects
 """
 
 import asyncio
+import json
 import os
 import re
 import socket
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-
-import httpx2
+from dataclasses import dataclass, field
+from typing import Any
 
 MAX_IDLE_CONNECTIONS = 256
 # In seconds, as in HTTPX2.
 MAX_IDLE_TIME = 5
 RECEIVE_BYTES = 64 << 10
 MAX_HEAD_BYTES = 1 << 20
-ILLEGAL_IN_HEADER = re.compile(rb"[\r\n\0]")
+ILLEGAL_IN_HEADER = re.compile(r"[\r\n\0]")
 
-Address = tuple[str, int | None]
+Address = tuple[str, int]
+# With names in lower case.
+Headers = Mapping[str, str]
+
+
+@dataclass
+class Request:
+    method: str
+    # Percent-encoded.
+    url: str = field(repr=False)
+    content: bytes = b""
+    headers: Headers = field(default_factory=dict)
+
+
+@dataclass
+class Response:
+    status: int
+    headers: Headers
+    content: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.content)
 
 
 class Connection:
@@ -42,12 +64,12 @@ class Connection:
             return isinstance(error, BlockingIOError) and time.monotonic() < self.idle_since + MAX_IDLE_TIME
         return False
 
-    async def read_head(self) -> tuple[int, httpx2.Headers]:
-        first, *lines = (await self._read_through(b"\r\n\r\n")).split(b"\r\n")
-        fields = (line.partition(b":") for line in lines)
-        return int(first.partition(b" ")[2][:3]), httpx2.Headers([(name, value.strip()) for name, _, value in fields])
+    async def read_head(self) -> tuple[int, Headers]:
+        first, *lines = (await self._read_through(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+        fields = (line.partition(":") for line in lines)
+        return int(first.partition(" ")[2][:3]), {name.lower(): value.strip() for name, _, value in fields}
 
-    async def read_body(self, headers: httpx2.Headers) -> bytes:
+    async def read_body(self, headers: Headers) -> bytes:
         if "transfer-encoding" not in headers:
             return await self._read(int(headers.get("content-length", 0)))
         chunks = []
@@ -93,18 +115,19 @@ def _take_idle(address: Address) -> Connection | None:
     return None
 
 
-def _encode(request: httpx2.Request) -> bytes:
-    lines = [b"%b %b HTTP/1.1" % (request.method.encode(), request.url.raw_path), *map(b": ".join, request.headers.raw)]
-    if any(map(ILLEGAL_IN_HEADER.search, lines)):
+def _encode(request: Request) -> tuple[Address, bytes]:
+    authority, _, path = request.url.removeprefix("http://").partition("/")
+    host, _, port = authority.partition(":")
+    lines = [f"{request.method} /{path} HTTP/1.1", f"host: {authority}", f"content-length: {len(request.content)}", *map(": ".join, request.headers.items())]
+    if ILLEGAL_IN_HEADER.search("".join(lines)):
         raise ValueError("a header, such as an idempotency key, cannot contain a line break or a zero byte")
-    return b"\r\n".join([*lines, b"", request.content])
+    return (host, int(port)), "\r\n".join([*lines, "", ""]).encode() + request.content
 
 
-async def send(request: httpx2.Request, on_head: Callable[[int, httpx2.Headers], None]) -> httpx2.Response:
-    """Raises `httpx2.NetworkError`. Cancelling it closes the connection."""
+async def send(request: Request, on_head: Callable[[int, Headers], None]) -> Response:
+    """Raises `OSError`. Cancelling it closes the connection."""
     loop = asyncio.get_running_loop()
-    encoded = _encode(request)
-    address = request.url.host, request.url.port
+    address, encoded = _encode(request)
     connection = _take_idle(address)
     try:
         if not connection:
@@ -121,9 +144,9 @@ async def send(request: httpx2.Request, on_head: Callable[[int, httpx2.Headers],
             connection.idle_since = time.monotonic()
             _idle.append(connection)
             connection = None
-    except (OSError, ValueError) as error:
-        raise httpx2.NetworkError(str(error)) from error
+    except ValueError as error:
+        raise ConnectionError("the response is malformed") from error
     finally:
         if connection:
             connection.socket.close()
-    return httpx2.Response(status, headers=headers, content=body)
+    return Response(status, headers, body)

@@ -424,7 +424,7 @@ class transaction(Generic[V]):
 
     def _begin(self) -> Steps[None]:
         self._session.is_nested = any(isinstance(session, OutsideSession) for session in _running.open_sessions())
-        yield from self._session.begin(self._epoch)
+        yield from self._session.begin(self._epoch, may_defer=True)
         _running.begin_transaction(self._session)
 
     def __enter__(self) -> Entity[V]:

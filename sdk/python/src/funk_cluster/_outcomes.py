@@ -4,9 +4,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import httpx2
-
 from ._codec import load
+from ._connections import Request
 from ._errors import JobFailed
 from ._times import Duration, seconds
 from ._wire import Steps, body_of, exchange, query
@@ -17,7 +16,7 @@ MAX_POLL = 60
 
 def ask_outcome(url: Callable[[], str], kind: str, key: str, job: str, timeout: float) -> Steps[Any]:
     parameters = query({"kind": kind, "key": key, "job": job, "timeout": seconds(timeout)})
-    return (yield from exchange(httpx2.Request("GET", f"{url()}/result{parameters}"))).json()
+    return (yield from exchange(Request("GET", f"{url()}/result{parameters}"))).json()
 
 
 def result_of(outcome: Any) -> bytes | None:

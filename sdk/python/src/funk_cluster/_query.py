@@ -5,10 +5,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypedDict, Unpack, overload
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-import httpx2
-
 from . import _running, _wire
 from ._codec import load
+from ._connections import Request
 from ._terms import Term, encode, upper_bound
 from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
 
@@ -153,7 +152,7 @@ def _find(kind: "Kind", index: Index | None, options: Mapping[str, str | int | N
         }
     ) + _parameters(conditions)
     try:
-        response = yield from _running.from_here(lambda url: exchange(httpx2.Request("GET", f"{url()}/find{wanted}")))
+        response = yield from _running.from_here(lambda url: exchange(Request("GET", f"{url()}/find{wanted}")))
     except FunkError as error:
         raise QueryError(error.status, error.message) from error
     return response.json()

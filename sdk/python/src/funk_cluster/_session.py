@@ -14,11 +14,10 @@ from dataclasses import dataclass
 from types import EllipsisType
 from typing import Any, Literal
 
-import httpx2
-
 from . import _wire
 from ._caller import caller_of
 from ._codec import Codec, dump, load
+from ._connections import Request
 from ._errors import causes
 from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
@@ -266,7 +265,7 @@ class Session:
             await self._due_callbacks.pop(0).run()
 
     async def _wait(self, what: str) -> None:
-        await _wire.arun(exchange(httpx2.Request("GET", f"{self._url}/{what}")))
+        await _wire.arun(exchange(Request("GET", f"{self._url}/{what}")))
 
     async def ended(self) -> None:
         """Returns when the URL has expired."""

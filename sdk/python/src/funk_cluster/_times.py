@@ -7,9 +7,8 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, TypedDict
 
-import httpx2
-
 from . import _running, _wire
+from ._connections import Request
 from ._tasks import logger
 from ._wire import FunkError, Steps, exchange, query
 
@@ -50,7 +49,7 @@ def _check_cron(expression: str, zone: str) -> Steps[None]:
     # Longer ones are invalid anyway, and might not fit a URL.
     parameters = query({"cron": expression[:1000], "zone": zone[:100]})
     try:
-        yield from _running.from_here(lambda url: exchange(httpx2.Request("GET", f"{url()}/schedule{parameters}")))
+        yield from _running.from_here(lambda url: exchange(Request("GET", f"{url()}/schedule{parameters}")))
     except FunkError as error:
         if error.status != 422:
             raise
@@ -74,7 +73,7 @@ def set_schedule(timer: str, parameters: str) -> None:
         return logger.warning("the timer %s is not scheduled, because FUNK_STATE_URL_FILE is not set", timer)
     for failures in itertools.count(1):
         try:
-            _wire.run(exchange(httpx2.Request("PUT", f"{_wire.secret_url()}/schedule{parameters}")))
+            _wire.run(exchange(Request("PUT", f"{_wire.secret_url()}/schedule{parameters}")))
             return
         except FunkError as error:
             if error.status in (400, 413):

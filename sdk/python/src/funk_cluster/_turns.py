@@ -44,6 +44,9 @@ class Turn:
             else:
                 first.end()
 
+    def backlog(self) -> int:
+        return len(_queues.get(self._entity, ()))
+
     def successor(self) -> "Turn | None":
         with _lock:
             queue = _queues.get(self._entity, deque())

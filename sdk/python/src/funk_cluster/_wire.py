@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote
 import httpx2
 
 from . import _connections
+from ._connections import Headers, Request, Response
 
 
 @dataclass(frozen=True)
@@ -34,8 +35,8 @@ class Pause:
 class Exchange:
     """A step that sends a request. `on_head` gets the status and the headers before the body has arrived."""
 
-    request: httpx2.Request
-    on_head: Callable[[int, httpx2.Headers], None]
+    request: Request
+    on_head: Callable[[int, Headers], None]
 
 
 T = TypeVar("T")
@@ -151,17 +152,17 @@ def require_current(url: str) -> str:
     return url
 
 
-def post(url: str, content: str = "") -> Steps[httpx2.Response]:
-    return exchange(httpx2.Request("POST", url, content=content))
+def post(url: str, content: str = "") -> Steps[Response]:
+    return exchange(Request("POST", url, content.encode()))
 
 
-def exchange(request: httpx2.Request, on_head: Callable[[int, httpx2.Headers], None] = lambda *_: None) -> Steps[httpx2.Response]:
+def exchange(request: Request, on_head: Callable[[int, Headers], None] = lambda *_: None) -> Steps[Response]:
     try:
-        response: httpx2.Response = yield Exchange(request, on_head)
-    except httpx2.TransportError as error:
+        response: Response = yield Exchange(request, on_head)
+    except (httpx2.TransportError, OSError) as error:
         raise FunkError(502, f"the connection to the proxy failed, and a commit may have succeeded: {error!r}") from error
-    if not response.is_success:
-        raise FunkError(response.status_code, response.text.strip(), is_handled="funk-handled" in response.headers)
+    if response.status >= 300:
+        raise FunkError(response.status, response.content.decode(errors="replace").strip(), is_handled="funk-handled" in response.headers)
     return response
 
 
@@ -185,12 +186,12 @@ def check_may_block() -> None:
         raise RuntimeError("this call would block the event loop, and with it the holder of the lock; use its async form")
 
 
-def _perform(step: Step) -> httpx2.Response | None:
+def _perform(step: Step) -> Response | None:
     if isinstance(step, Exchange):
-        response = _transport(os.getpid()).handle_request(step.request)
+        request = httpx2.Request(step.request.method, step.request.url, content=step.request.content, headers=step.request.headers)
+        response = _transport(os.getpid()).handle_request(request)
         step.on_head(response.status_code, response.headers)
-        response.read()
-        return response
+        return Response(response.status_code, response.headers, response.read())
     if step.until:
         concurrent.futures.wait([step.until], step.seconds)
     else:
@@ -198,7 +199,7 @@ def _perform(step: Step) -> httpx2.Response | None:
     return None
 
 
-async def _aperform(step: Step) -> httpx2.Response | None:
+async def _aperform(step: Step) -> Response | None:
     if isinstance(step, Exchange):
         return await _connections.send(step.request, step.on_head)
     if step.until:

@@ -140,7 +140,7 @@ class FunkMiddleware:
 
         try:
             await self.app(scope, receive, send_with_changes)
-            if is_accepted and not session.failure:
+            if is_accepted and not session.failure and (session.is_in_transaction or session.has_callbacks):
                 await session.arun(session.end("commit"))
         except FunkError as error:
             if not (is_accepted and session.is_interrupted_by(error)):
