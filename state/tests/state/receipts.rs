@@ -78,10 +78,12 @@ fn e12_a_failure_has_a_receipt_only_if_it_has_kept_changes() {
                 .idempotency_key(name)
                 .await
         };
-        for _ in 0..2 {
+        for round in 0..2 {
             assert_eq!(run("kept", vec![Add, Keep, Fail]).await, Ok(Err(None)));
+            // An equal call would count only the first run (rule E28). With a receipt, the second would get `KeyReused`.
+            let count = Ask("runs".into(), vec![Add, Pad(round)]);
             assert_eq!(
-                run("unchanged", vec![Keep, Ask("runs".into(), vec![Add]), Fail]).await,
+                run("unchanged", vec![Keep, count, Fail]).await,
                 Ok(Err(None))
             );
             assert!(run("panic", vec![Add, Keep, Panic]).await.is_err());

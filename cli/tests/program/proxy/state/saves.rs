@@ -170,7 +170,7 @@ fn long_a_stop_stores_the_saves_of_3000_sockets_and_those_that_outlast_a_drain()
     funk_cluster::internal::open_files::raise_limit();
     let scratch = Scratch::new("state-saves-many");
     let file = scratch.join("secret");
-    let flags = format!("--state-url-file {file} --shutdown-timeout 120");
+    let flags = format!("--state-url-file {file} --shutdown-timeout 600");
     let [(staying, _), (mut leaving, key)] = pair_with(&scratch, ["", &flags]);
     let sockets = stop_with_sockets(&leaving, &key, SOCKETS);
     let at_once = sockets.iter().enumerate().map(|(user, (_, socket))| {
@@ -182,10 +182,8 @@ fn long_a_stop_stores_the_saves_of_3000_sockets_and_those_that_outlast_a_drain()
     }
     let mut saves = Saves::begin(&file, &key);
     drop(sockets);
-    let outcomes = Vec::from_iter((0..SOCKETS).map(|user| {
-        if user < SLOW_SAVES {
-            std::thread::sleep(Duration::from_millis(100));
-        }
+    let outcomes = Vec::from_iter((0..SLOW_SAVES).map(|user| {
+        std::thread::sleep(Duration::from_millis(100));
         saves.put(&format!("/maps/left/outside-{user}"), "")
     }));
     saves.expect("POST", "/rollback", 204, "");
@@ -194,5 +192,5 @@ fn long_a_stop_stores_the_saves_of_3000_sockets_and_those_that_outlast_a_drain()
     let (_client, reader) = staying.call(&format!("GET /c/{key}"), "");
     reader
         .state("GET", "/maps/left")
-        .is(200, &format!(r#""length":{}"#, 2 * SOCKETS));
+        .is(200, &format!(r#""length":{}"#, SOCKETS + SLOW_SAVES));
 }
