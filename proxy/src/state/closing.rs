@@ -22,8 +22,7 @@ use crate::mutants::{Mutant, mutated};
 /// How long the next save is awaited after the last socket or transaction has ended.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// What each socket adds to that, because a program may handle all their closes before its first save.
-const IDLE_TIMEOUT_PER_SOCKET: Duration = Duration::from_millis(2);
-const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT_PER_SOCKET: Duration = Duration::from_millis(5);
 /// A program that saves begins its next transaction within this time.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a guard is kept at most once its shard drains. The node cancels it after 4.5 s.
@@ -68,12 +67,14 @@ impl Activity {
         true
     }
 
-    async fn idle(&self) {
+    /// The idle timeout takes at most half of the time that all saves have.
+    async fn idle(&self, limit: Duration) {
+        let longest = IDLE_TIMEOUT.max(limit / 2);
         loop {
             self.open.closed().await;
             let timeout =
                 IDLE_TIMEOUT + IDLE_TIMEOUT_PER_SOCKET * self.most_open.load(Relaxed) as u32;
-            if self.stays_idle(timeout.min(MAX_IDLE_TIMEOUT)).await {
+            if self.stays_idle(timeout.min(longest)).await {
                 return;
             }
         }
@@ -171,7 +172,7 @@ impl SocketGuards {
         self.stage.send_replace(Stage::Saving);
         close_sockets();
         if environment
-            .timeout(timeout, activity.idle())
+            .timeout(timeout, activity.idle(timeout))
             .await
             .is_none()
         {
@@ -211,7 +212,7 @@ impl SocketGuards {
 
     async fn remove_when_idle(&self, id: (ShardId, Epoch), activity: &Activity) {
         loop {
-            activity.idle().await;
+            activity.idle(MAX_DRAIN).await;
             let mut all = self.kept();
             // The program may save one shard after the other.
             if activity.open.is_closed() && !self.awaits_saves() {
