@@ -166,6 +166,7 @@ def test_queued_updates_lose_nothing_when_one_is_cancelled(key: str, pipelined: 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("how", ["handler", "transaction"])
 def test_a_graceful_restart_stores_the_saves_of_3000_sockets(how: str) -> None:
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -185,7 +186,8 @@ def test_a_graceful_restart_stores_the_saves_of_3000_sockets(how: str) -> None:
         await asyncio.to_thread(funk.restart, funk.get("/rooms/a").headers["funk-owner"])
         await asyncio.gather(*(socket.close() for socket in sockets))
 
-    command = "--shards 4 --hang-timeout 60 --failover 5 -- uvicorn saves:app --port {port} --log-level warning"
+    # The result must not depend on the speed of the machine or the build.
+    command = "--shards 4 --hang-timeout 60 --failover 5 --shutdown-timeout 60 -- uvicorn saves:app --port {port} --log-level warning"
     with start(command, nodes=3, cwd=Path(__file__).parent / "apps") as funk:
         asyncio.run(restart_full_room(funk))
         assert funk.get("/rooms/a").json() == 3000

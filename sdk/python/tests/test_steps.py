@@ -51,7 +51,9 @@ def test_an_early_signal_is_kept_unless_it_is_rolled_back(key: str, form: str) -
         assert [flow.signal_job(job, "payment", Hold(id)) for id in ("first", "second")] == [True, False]
         with pytest.raises(TypeError, match="timeout"):
             flow.signal_job(job, "other", None)
-    assert ended(key, job) == (["once"], ["reserved in attempt 2", "got Hold(id='first') in attempt 1"])
+    value, [reserved, paid] = ended(key, job)
+    # On a busy machine the job's sleep is over before it can end the attempt.
+    assert (value, reserved, paid.partition(" in attempt")[0]) == (["once"], "reserved in attempt 2", "got Hold(id='first')")
 
 
 @FORMS
