@@ -61,6 +61,9 @@ impl<'a> Query<'a> {
             Fault::invalid(&format!(
                 "the parameter `{name}` must be a {}",
                 std::any::type_name::<T>()
+                    .rsplit("::")
+                    .next()
+                    .unwrap_or_default()
             ))
         })
     }
