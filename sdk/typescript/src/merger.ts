@@ -1,12 +1,15 @@
 // Commits the changes of many transactions of one entity as one, which saves a round trip for each.
 //
 // They have read nothing, so their changes are valid whatever becomes of the others.
+import type { IncomingHttpHeaders } from 'node:http';
 import { PlatformError } from './error.js';
 import { request, submit } from './protocol.js';
 
 /** Far below the limits of a transaction, so that valid ones rarely fail together. */
 const MAX_OPERATIONS = 512;
 const MAX_CHARACTERS = 128 << 10;
+/** How long the last transaction stays open, without a lock. The next of the queue begins meanwhile. */
+const LINGER_MS = 100;
 
 /** Changes of the value, the terms and the collections. Others, such as the entity's deletion, need a commit of their own. */
 const MERGEABLE = /^\{"method":"(PUT","path":""|\w+","path":"\/(maps|indexes)\/|POST","path":"\/logs\/|DELETE","path":"\/logs\/[^"]*\?)/;
@@ -28,8 +31,13 @@ export class Merger {
   isOpen = true;
   readonly #groups: { members: Member[]; operations: number; characters: number }[] = [];
 
-  /** `begin` returns the URL of a new transaction. */
-  constructor(private readonly begin: () => Promise<string>) {}
+  constructor(
+    /** The URL of a transaction that has begun, and is not used yet. */
+    private unused: string | undefined,
+    /** The parameters that begin another. */
+    private readonly parameters: string,
+    private readonly begin: (parameters: string) => Promise<IncomingHttpHeaders>,
+  ) {}
 
   /** Settles with the outcome of these changes. */
   add(writes: string[]): Promise<void> {
@@ -47,15 +55,22 @@ export class Merger {
   /** Commits all that was added, in order. It never rejects. */
   async flush(): Promise<void> {
     this.isOpen = false;
-    for (const { members } of this.#groups) await this.#commit(members);
+    for (let group; (group = this.#groups.shift()); ) await this.#commit(group.members);
+    if (this.unused) setTimeout(() => request('POST', `${this.unused}/rollback`).catch(() => {}), LINGER_MS).unref();
   }
 
   async #commit(members: Member[]): Promise<void> {
-    let url: string | undefined;
+    let url = this.unused;
+    this.unused = undefined;
     let isAccepted = false;
+    const onHead = ({ location }: IncomingHttpHeaders) => {
+      isAccepted = true;
+      this.unused = location;
+    };
     try {
-      url = await this.begin();
-      await submit(url, `[${members.flatMap(({ writes }) => writes).join()}]`, () => (isAccepted = true));
+      url ??= (await this.begin(this.parameters)).location ?? '';
+      // A transaction stays open, so that a proxy that shuts down keeps waiting while this process is busy.
+      await submit(url, `[${members.flatMap(({ writes }) => writes).join()}]`, onHead, this.parameters);
       for (const member of members) member.resolve();
     } catch (error) {
       if (url) await request('POST', `${url}/rollback`).catch(() => {});

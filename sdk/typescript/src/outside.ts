@@ -85,13 +85,12 @@ class Queue {
   }
 
   /** Starts the next transaction at once, and commits these changes together with those that follow in this turn of the event loop. */
-  merge(turn: Turn, { headers, merger }: Begun, writes: string[], beginAgain: () => Promise<IncomingHttpHeaders>): Promise<Reply> | undefined {
+  merge(turn: Turn, { headers, merger }: Begun, writes: string[], makeMerger: () => Merger): Promise<Reply> | undefined {
     const isNextAlike = this.#turns[1]?.parameters === turn.parameters && this.#turns[1].definition === turn.definition;
     const isWorthwhile = merger ? merger.isOpen : isNextAlike && this.#turns.length >= MIN_BACKLOG;
     if (this.#turns[0] !== turn || !isWorthwhile || !isMergeable(writes)) return undefined;
     if (!merger) {
-      const unused = [headers.location];
-      const created = (merger = new Merger(async () => unused.pop() ?? (await beginAgain()).location ?? ''));
+      const created = (merger = makeMerger());
       this.merged = Promise.all([this.#submitted, nextTurn()]).then(() => created.flush());
     }
     const outcome = merger.add(writes);
@@ -108,19 +107,19 @@ async function begin(kind: string, parameters: string): Promise<IncomingHttpHead
   return (await request('POST', `${secret}?${parameters}`)).headers;
 }
 
-/** `beginAgain` begins another transaction in the same epoch. */
-function openSession(queue: Queue, turn: Turn, begun: Begun, beginAgain: () => Promise<IncomingHttpHeaders>): Session {
+/** `again` has the parameters of another transaction in the same epoch. */
+function openSession(queue: Queue, turn: Turn, begun: Begun, kind: string, again: string): Session {
   const session = new Session(begun.headers.location ?? '', 'outside');
   session.onEnd = () => queue.leave(turn);
   session.cursor = begun.headers['funk-cursor']?.toString();
   // A proxy before 0.1.3 sends no cursor, and cannot share commits.
   if (!session.cursor) return session;
   session.submit = (url, body) => queue.submit(turn, url, body);
-  session.merge = (writes) => queue.merge(turn, begun, writes, beginAgain);
+  session.merge = (writes) => queue.merge(turn, begun, writes, () => new Merger(session.url, again, (parameters) => begin(kind, parameters)));
   if (begun.merger) {
     session.begin = async () => {
       await queue.merged;
-      const headers = await beginAgain();
+      const headers = await begin(kind, again);
       session.url = headers.location ?? '';
       session.cursor = headers['funk-cursor']?.toString();
     };
@@ -145,7 +144,7 @@ async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) =>
     if (!prepared) await queue.merged;
     const begun = prepared ?? { headers: await begin(kind, turn.parameters) };
     const origin = { kind, key, epoch: String(begun.headers['funk-epoch']) };
-    const session = (turn.session = openSession(queue, turn, begun, () => begin(kind, parametersFor(origin.epoch))));
+    const session = (turn.session = openSession(queue, turn, begun, kind, parametersFor(origin.epoch)));
     const result = await running.run(session, work, new Entity(session, origin, definition));
     await (session.isClosed ? session.ended : session.end('commit'));
     return result;

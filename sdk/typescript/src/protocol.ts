@@ -1,5 +1,5 @@
 // The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
-import { readFile } from 'node:fs/promises';
+import { readFileSync } from 'node:fs';
 import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
 import { CalleeError, FunkError, PlatformError } from './error.js';
 
@@ -55,7 +55,8 @@ export function requireV2(url: string, features: string): string {
 export async function secretUrl(): Promise<string> {
   const file = process.env['FUNK_STATE_URL_FILE'];
   if (!file) throw new FunkError(500, 'FUNK_STATE_URL_FILE is not set; use "funk dev", or give the proxy and the program the same path in it');
-  return readFile(file, 'utf8');
+  // An asynchronous read takes four turns of the event loop. While thousands of sockets close, the proxy would give up waiting for a save.
+  return readFileSync(file, 'utf8');
 }
 
 /** The parameters that name an entity. A proxy without kinds rejects `kind`. */
