@@ -46,14 +46,16 @@ async function serve(socket: WebSocket, request: IncomingMessage): Promise<void>
   // These run in the order of the calls. After a failure the client reconnects, and reaches the present owner.
   // They can be pipelined, because what they read leaves only through `afterCommit`.
   const change = (work: (room: Entity<Presence>) => Promise<void>) => rooms.transaction(key, work, { epoch, pipelined: true }).catch((error) => close(socket, error));
+  // Without this check, a late write would revive a deleted room, or change the next one of its name.
+  const changeIfPresent: typeof change = (work) => change(async (room) => ((await room.get())?.users[id] === undefined ? socket.close(1011) : work(room)));
 
   sockets.set(id, socket);
   void change((room) => setPresence(room, id, user));
-  socket.on('message', (data) => change((room) => addPost(room, user, JSON.parse(String(data)))));
+  socket.on('message', (data) => changeIfPresent((room) => addPost(room, user, JSON.parse(String(data)))));
   socket.on('close', () => {
     sockets.delete(id);
     closed.abort();
-    void change((room) => setPresence(room, id));
+    void changeIfPresent((room) => setPresence(room, id));
   });
   const after = searchParams.get('after') || undefined;
   for await (const { id, value } of rooms.tail<Post>(key, 'posts', { after, signal: closed.signal })) send(socket, { id, post: value });

@@ -43,11 +43,11 @@ def publish(room: AsyncEntity, event: Event) -> None:
     room.log("events", Event).keep_last(10_000)
 
 
-async def stay(room: AsyncEntity, connection: str, user: str) -> None:
-    if await room.map("present", str).get(connection) is None:
-        room.map("present", str).put(connection, user)
-        publish(room, Event("joined", user))
-    room.set_timer(f"leave:{connection}", after=PRESENCE_SECONDS)
+async def stay(room: AsyncEntity, connection: str) -> bool:
+    """False if the room does not know this connection. A write would then revive a deleted room, or change the next one of its name."""
+    if is_present := await room.map("present", str).get(connection) is not None:
+        room.set_timer(f"leave:{connection}", after=PRESENCE_SECONDS)
+    return is_present
 
 
 @rooms.timer("leave")
@@ -55,7 +55,7 @@ async def leave(room: AsyncEntity, connection: str) -> None:
     if (user := await room.map("present", str).get(connection)) is not None:
         room.map("present", str).delete(connection)
         publish(room, Event("left", user))
-    room.cancel_timer(f"leave:{connection}")
+        room.cancel_timer(f"leave:{connection}")
 
 
 async def forward(socket: WebSocket, room: AsyncEntity, after: str | None) -> None:
@@ -71,10 +71,11 @@ async def forward(socket: WebSocket, room: AsyncEntity, after: str | None) -> No
 async def connect(socket: WebSocket, room: Room, user: str, after: str | None = None) -> None:
     connection, numbers = uuid4().hex, room.map("numbers", int)
     await socket.accept()
+    room.map("present", str).put(connection, user)
+    publish(room, Event("joined", user))
     forwarding = asyncio.create_task(forward(socket, room, after))
     try:
-        while not forwarding.done():
-            await stay(room, connection, user)
+        while not forwarding.done() and await stay(room, connection):
             await room.commit()  # The room is unlocked while this waits.
             with suppress(TimeoutError):
                 # Not `receive_text`, which raises a RuntimeError if `forward` has noticed the disconnect first.
@@ -82,7 +83,7 @@ async def connect(socket: WebSocket, room: Room, user: str, after: str | None = 
                 if message["type"] == "websocket.disconnect":
                     break
                 post = Post.model_validate_json(message["text"])
-                if post.number > (await numbers.get(user) or 0):
+                if await stay(room, connection) and post.number > (await numbers.get(user) or 0):
                     numbers.put(user, post.number)
                     publish(room, Event("post", user, post.text))
     finally:

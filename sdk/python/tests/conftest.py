@@ -13,7 +13,7 @@ from funk_cluster.testing import Cluster, start
 # A loaded machine must not get a server declared hung.
 PATIENT = "--hang-timeout 60"
 ROUTES = ["/inline state=inline", "/table state=inline", "/carts/{key} kind=cart state=inline", "/misplaced/*/{key} kind=cart"]
-ROUTES += ["/wallets/{key} kind=wallet", "/bills/{key} kind=bill"]
+ROUTES += ["/wallets/{key} kind=wallet", "/bills/{key} kind=bill", "/tills/{key} kind=till"]
 FLAGS = "--key path:1 --shards 16 " + " ".join(f"--route '{route}'" for route in ROUTES)
 COMMANDS = {
     "fastapi": "--timer /timer --inbox /inbox --job /job -- uvicorn on_fastapi:app --port {port} --log-level warning",

@@ -2,13 +2,14 @@
 
 import json
 from string import ascii_lowercase
+from uuid import uuid4
 
 import pytest
-from funk_cluster import CallError, Rejection, transaction
+from funk_cluster import CallError, FunkError, Rejection, transaction
 from funk_cluster._messages import Envelope, pack
 from funk_cluster.testing import Cluster
 from kinds import Relay, Reserve, Reserved, stock
-from payments import Fail, Pay, Reverse, Settle, bills, wallets
+from payments import Fail, Pay, Reverse, Settle, bills, tills, wallets
 from test_kinds import CLIENT, noted
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -93,3 +94,40 @@ def test_any_other_failure_of_a_message_is_retried(key: str, how: str, status: i
         sender.send(wallets, key, Fail(how, status))
         sender.send(wallets, key, Pay(1))
     assert noted(wallets, key, 1) == ["run 2"]
+
+
+def test_a_route_responds_with_its_own_error_or_with_the_detail_of_its_callee(fastapi: Cluster, key: str) -> None:
+    responses = [fastapi.post(f"/tills/1?wallet={wallet}", headers=CLIENT) for wallet in ("", key)]
+    assert [(one.status_code, one.json()["detail"]) for one in responses] == [(409, "closed"), (429, {"need": 5})]
+
+
+def test_an_int_or_a_uuid_stands_for_its_text() -> None:
+    for kind, id in ((tills, uuid4().int), (wallets, uuid4())):
+        with transaction(id, kind=kind) as sender:
+            assert sender.key == str(id)
+            sender.send(kind, id, Pay(1))
+        assert noted(kind, str(id), 1) == ["paid 1"]
+        assert kind.call_sync(id, Pay(1)) == 2
+
+
+@pytest.mark.parametrize(("wrong", "reason"), [("07", "write it as '7'.*404"), ("x", "not valid.*404"), ("", "cannot be empty.*400")])
+def test_no_way_to_an_entity_takes_an_invalid_key(fastapi: Cluster, key: str, wrong: str, reason: str) -> None:
+    with transaction(key) as sender:
+        for reach in (
+            lambda: tills.call_sync(wrong, Pay(1)),
+            lambda: sender.call(tills, wrong, Pay(1)),
+            lambda: sender.send(tills, wrong, Pay(1)),
+            lambda: tills.job_result_sync(wrong, "job"),
+            lambda: transaction(wrong, kind=tills),
+        ):
+            with pytest.raises(FunkError, match=reason):
+                reach()
+    if wrong:
+        assert fastapi.post(f"/tills/{wrong}", headers=CLIENT).status_code == 404
+
+
+def test_a_message_that_leads_to_an_invalid_key_is_rejected(key: str) -> None:
+    with transaction(key) as sender:
+        sender.send(wallets, key, Fail("key", 503))
+        sender.send(wallets, key, Pay(1))
+    assert noted(wallets, key, 1) == ["paid 1"]

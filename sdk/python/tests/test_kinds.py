@@ -241,7 +241,7 @@ def test_work_without_a_handler_is_rejected_at_once(key: str) -> None:
         with pytest.raises(TypeError, match="is an instance of a class that it handles: Reserve"):
             cart.send(stock, key, Reserve)  # type: ignore[call-overload]
         with pytest.raises(TypeError, match="must be a str"):
-            cart.send(stock, 42, Reserve(key))  # type: ignore[call-overload]
+            cart.send(stock, b"42", Reserve(key))  # type: ignore[call-overload]
 
 
 def test_a_message_of_a_newer_version_is_not_handled(beside: Cluster, key: str) -> None:

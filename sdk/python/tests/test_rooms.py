@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _backlog, _wire, transaction
 from funk_cluster.testing import Cluster, start
-from websockets import InvalidStatus
+from websockets import ConnectionClosed, InvalidStatus
 from websockets.asyncio.client import ClientConnection, connect
 
 
@@ -83,6 +83,23 @@ def test_a_gap_is_raised_or_reported_before_the_next_entry(key: str) -> None:
 
     asyncio.run(read())
     assert seen == ["gap", "c"] * 2
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_socket_whose_log_has_ended_does_not_revive_its_entity(fastapi: Cluster, key: str) -> None:
+    async def visit() -> None:
+        async with connect(f"ws{fastapi.url[4:]}/url/{key}/tail", proxy=None) as socket:
+            assert await socket.recv() == "ours"
+            async with transaction(key) as room:
+                room.delete()
+            assert await socket.recv() == "ended"
+            with pytest.raises(ConnectionClosed):
+                await socket.recv()
+
+    post(key, "ours")
+    asyncio.run(visit())
+    with transaction(key) as room:
+        assert room.map("left", int).length() == 0
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ export function attach<S extends Server>(server: S, kinds: readonly AnyKind[]): 
       if (response.destroyed) return;
       response.statusCode = status;
       for (const [name, value] of Object.entries({ ...headers })) response.setHeader(name, value);
-      if (body) response.setHeader('content-type', contentType(status));
+      if (body && !headers?.['content-type']) response.setHeader('content-type', contentType(status));
       response.end(body);
     };
     if (registry.accepts(request.headers, request.url === PATH)) void registry.serve({ request, response, read: () => buffer(request), respond });
@@ -72,7 +72,7 @@ export function attachFetch<Rest extends unknown[] = unknown[], Result = never>(
     const server = rest[0] as { timeout?: unknown } | undefined;
     if (typeof server?.timeout === 'function') server.timeout(request, 0);
     return new Promise<Response>((resolve) => {
-      const respond: Responder = (status, body, headers) => resolve(new Response(body || null, { status, headers: { ...headers, ...(body && { 'content-type': contentType(status) }) } }));
+      const respond: Responder = (status, body, headers) => resolve(new Response(body || null, { status, headers: { ...(body && { 'content-type': contentType(status) }), ...headers } }));
       void registry.serve({ request, read: async () => new Uint8Array(await request.arrayBuffer()), respond });
     });
   };

@@ -2,7 +2,7 @@
 import { types } from 'node:util';
 import type { Posted } from './caller.js';
 import { json, type Codec } from './codecs.js';
-import { requireCanonical, type Key } from './keys.js';
+import { keyText, requireCanonical, type Key } from './keys.js';
 import { checkName, operation, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import { routeTo } from './routes.js';
@@ -68,10 +68,11 @@ export class Definition<T> {
     Definition.isUsed = true;
   }
 
-  /** Returns the key, unless it is another spelling of a canonical one. */
-  checkKey(key: string): string {
-    if (this.#convertKey && typeof key === 'string') requireCanonical(key, this.#convertKey);
-    return key;
+  /** Returns the key's text, unless it is another spelling of a canonical one. */
+  checkKey(key: Key): string {
+    const text = keyText(key);
+    if (this.#convertKey) requireCanonical(text, this.#convertKey);
+    return text;
   }
 
   register(work: Work, name: string, handler: Handler): void {

@@ -5,6 +5,7 @@ import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
 import { reading } from './failures.js';
 import { logIfIgnored } from './ignored.js';
+import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import { encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, checkNewName, query, requireV2, type Body, type Stored } from './protocol.js';
@@ -199,21 +200,21 @@ export class Entity<T = unknown> {
   }
 
   /** Sends a message with this transaction. It takes effect once, in its kind's handler for that type. `after` is in seconds. */
-  send<U>(kind: Kind<U>, key: string, message: Message, options?: { after?: number }): void;
+  send<U>(kind: Kind<U>, key: Key, message: Message, options?: { after?: number }): void;
   /** Sends JSON to the path of `--inbox` for another key, where it takes effect once. `kind` is `proxy` by default. */
-  send(key: string, message: unknown, options?: { after?: number; kind?: string }): void;
-  send(first: Kind | string, ...rest: unknown[]): void {
+  send(key: Key, message: unknown, options?: { after?: number; kind?: string }): void;
+  send(first: Kind | Key, ...rest: unknown[]): void {
     const hasKind = typeof first === 'object' && first !== null;
-    const [key, message, options = {}] = (hasKind ? rest : [first, ...rest]) as [string, Message, { after?: number; kind?: string }?];
+    const [key, message, options = {}] = (hasKind ? rest : [first, ...rest]) as [Key, Message, { after?: number; kind?: string }?];
     if (hasKind) this.#requireHandler(first.definition, 'message', message?.type);
-    const receiver = hasKind ? address(first.name, first.definition.checkKey(key)) : address(options.kind ?? DEFAULT_KIND, key);
+    const receiver = hasKind ? address(first.name, first.definition.checkKey(key)) : address(options.kind ?? DEFAULT_KIND, keyText(key));
     const notify = hasKind && this.#definition?.findHandler('rejection', message.type) ? '&notify=true' : '';
     if (notify) this.#requireAttached(this.#definition);
     this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}${notify}`, hasKind ? encodeMessage(message) : json.encode(message));
   }
 
   /** Calls another entity: see `Kind.call`. Its changes commit by themselves, whatever becomes of this transaction. */
-  call<U, Reply>(kind: Kind<U>, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+  call<U, Reply>(kind: Kind<U>, key: Key, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
     const run = async () => {
       this.#requireHandler(kind.definition, 'message', message?.type);
       return call(this.#session, kind.name, kind.definition.checkKey(key), message, options);

@@ -1,6 +1,8 @@
 /** A failure with an HTTP status. Network errors keep their own types. */
 export class FunkError extends Error {
-  override readonly name = 'FunkError';
+  override readonly name: string = 'FunkError';
+  /** Whether the handler of a call has thrown it, so that the call has changed nothing. */
+  readonly isHandled: boolean = false;
 
   constructor(
     /** The HTTP status. */
@@ -9,6 +11,13 @@ export class FunkError extends Error {
   ) {
     super(message.trim() || `status ${status}`);
   }
+
+  /** Hono responds with this if nothing catches the error, and logs nothing. Express and Fastify read `status`. */
+  getResponse(): Response {
+    if (isForClient(this)) return new Response(this.message, { status: this.status, headers: { 'content-type': contentTypeOf(this) } });
+    console.error(this);
+    return new Response('Internal Server Error', { status: 500 });
+  }
 }
 
 /** A failure of the proxy or the SDK. Whatever its status, it is no handler's decision to reject a message. */
@@ -16,9 +25,18 @@ export class PlatformError extends FunkError {}
 
 /** The error of a call's handler, as its caller gets it. It is never retried. */
 export class CalleeError extends FunkError {
-  /** Hono responds with this if nothing catches the error. Express and Fastify read `status`. */
-  getResponse(): Response {
-    // The message of an unexpected exception is not for clients.
-    return new Response(this.status === 500 ? 'Internal Server Error' : this.message, { status: this.status });
+  override readonly isHandled = true;
+
+  constructor(
+    status: number,
+    message: string,
+    readonly isJson = false,
+  ) {
+    super(status, message);
   }
 }
+
+/** Whether a client may get its status and its message. That of an unexpected exception, with 500, is not for clients. */
+export const isForClient = ({ status }: FunkError) => status >= 400 && status < 600 && status !== 500;
+
+export const contentTypeOf = (error: FunkError) => (error instanceof CalleeError && error.isJson ? 'application/json' : 'text/plain; charset=utf-8');

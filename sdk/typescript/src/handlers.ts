@@ -5,7 +5,7 @@ import { running } from './calls.js';
 import { cancelWith, cancelWithSignal } from './cancellation.js';
 import { DEFAULT_KIND, Definition } from './definition.js';
 import { Entity } from './entity.js';
-import { CalleeError, FunkError } from './error.js';
+import { contentTypeOf, FunkError, isForClient, PlatformError } from './error.js';
 import { Head, serverHead } from './head.js';
 import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
 import { isV2 } from './protocol.js';
@@ -59,7 +59,7 @@ export function verify<T>(headers: AnyHeaders, { definition, key, isPosted }: Ex
   if (!isPosted) definition.checkKey(written);
   if (Number.isNaN(key)) throw new NoncanonicalKey();
   if (written === String(key)) return;
-  if (isSpellingOf(written, key)) throw new NoncanonicalKey(String(key));
+  if (isSpellingOf(written, key)) throw new NoncanonicalKey(written, key);
   throw new FunkError(500, `the proxy has used another key than the handler of the kind ${name}; ${hint}`);
 }
 
@@ -116,7 +116,9 @@ function fail(response: ServerResponse, error: unknown): void {
   if (response.writableEnded) return;
   if (response.headersSent) return void response.destroy();
   for (const name of response.getHeaderNames()) response.removeHeader(name);
-  if (error instanceof CalleeError && error.status !== 500) return void response.writeHead(error.status, { 'content-type': 'text/plain; charset=utf-8' }).end(error.message);
+  if (error instanceof FunkError && !(error instanceof PlatformError) && isForClient(error)) {
+    return void response.writeHead(error.status, { 'content-type': contentTypeOf(error) }).end(error.message);
+  }
   // If the error is the proxy's, the client gets that in place of this.
   response.writeHead(500, { 'content-length': 0 }).end();
 }
@@ -155,7 +157,7 @@ export function makeNodeHandler<T, Request extends IncomingMessage, Response ext
  * Makes a handler for Express or `node:http` from one that also takes the request's entity.
  *
  * The changes commit when the response begins, unless its status is 400 or higher. If the handler throws before that, they are
- * discarded. The error goes to Express, or else is logged, and the response is 500, or has the status of a refused call.
+ * discarded. The error goes to Express, or else is logged, and the response is 500, or has the status of a handler's `FunkError`.
  */
 export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage, Response extends ServerResponse = ServerResponse>(
   handler: (entity: Entity<T>, request: Request, response: Response, next: Next) => unknown,

@@ -6,6 +6,7 @@ import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
 import { excuse } from './failures.js';
 import { logIfIgnored } from './ignored.js';
+import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import { bodyOf, type Body } from './protocol.js';
 import type { Session } from './session.js';
@@ -154,9 +155,9 @@ export class Job<T = unknown> extends Entity<T> {
   }
 
   /** A step that waits for another job of any entity, as `Kind.jobResult` does. Several can run at once. */
-  async waitForJob<R>(name: string, kind: Pick<Kind, 'name'>, key: string, job: string, codec: Codec<R> = json): Promise<R | undefined> {
+  async waitForJob<R>(name: string, kind: Pick<Kind, 'name'>, key: Key, job: string, codec: Codec<R> = json): Promise<R | undefined> {
     const ask = async (): Promise<Outcome> => {
-      const outcome = await askOutcome(this.#session, kind.name, key, job, POLL_SECONDS);
+      const outcome = await askOutcome(this.#session, kind.name, (kind as Partial<Kind>).definition?.checkKey(key) ?? keyText(key), job, POLL_SECONDS);
       if (outcome.state === 'running') throw NOT_YET;
       return outcome;
     };

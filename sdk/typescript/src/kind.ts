@@ -4,7 +4,7 @@ import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { Definition, type Derive, type KindOptions } from './definition.js';
 import { repetition, type Entity, type Repeat } from './entity.js';
-import { FunkError } from './error.js';
+import { FunkError, isForClient } from './error.js';
 import { reading } from './failures.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
 import { logIfIgnored } from './ignored.js';
@@ -105,8 +105,8 @@ export class Kind<T = unknown> {
         const found = keyOf(request, key) ?? (typeof key === 'string' ? keyOf({ params: await (context as { params?: unknown })?.params }, key) : undefined);
         return await serveFetch(request, { definition: this.definition, key: found }, (entity) => handler(entity, request, context));
       } catch (error) {
-        if (!(error instanceof FunkError) || error.status < 400 || error.status === 500) throw error;
-        return new Response(error.message, { status: error.status });
+        if (!(error instanceof FunkError) || !isForClient(error)) throw error;
+        return error.getResponse();
       }
     };
     return markKeyed(serve, this.definition, key);
@@ -124,7 +124,7 @@ export class Kind<T = unknown> {
   }
 
   /** Runs one transaction outside a request. See the function `transaction`. */
-  transaction<R>(key: string, work: (entity: Entity<T>) => R | Promise<R>, options?: TransactionOptions): Promise<R> {
+  transaction<R>(key: Key, work: (entity: Entity<T>) => R | Promise<R>, options?: TransactionOptions): Promise<R> {
     return transactionOf(this.definition, key, work, options);
   }
 
@@ -161,7 +161,7 @@ export class Kind<T = unknown> {
    *
    * It returns at once, logs its errors, and needs FUNK_STATE_URL_FILE. The timer stays until it is cancelled.
    */
-  schedule(key: string, timer: string, repeat: Repeat): this {
+  schedule(key: Key, timer: string, repeat: Repeat): this {
     this.definition.handler('timer', checkNewName(timer));
     void setSchedule(timer, [address(this.name, this.definition.checkKey(key)), query({ timer }), repetition(repeat)].join('&'));
     return this;
@@ -173,7 +173,7 @@ export class Kind<T = unknown> {
    * Returns `undefined` if the job has set no result, was cancelled, or was never started. Rejects with `JobFailed`, or with a
    * `TimeoutError` after `timeout` seconds.
    */
-  async jobResult<R>(key: string, job: string, { timeout = 20, codec = json }: { timeout?: number; codec?: Codec<R> } = {}): Promise<R | undefined> {
+  async jobResult<R>(key: Key, job: string, { timeout = 20, codec = json }: { timeout?: number; codec?: Codec<R> } = {}): Promise<R | undefined> {
     const stored = await awaitResult(running.getStore(), this.name, this.definition.checkKey(key), job, timeout);
     return stored === undefined ? undefined : codec.decode(stored);
   }
@@ -199,7 +199,7 @@ export class Kind<T = unknown> {
    *
    * It rejects with a `FunkError` that has the status of the handler's error, or 508 if it would wait for its own caller.
    */
-  call<Reply>(key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+  call<Reply>(key: Key, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
     const run = async () => {
       this.definition.handler('message', message.type);
       return call(running.getStore(), this.name, this.definition.checkKey(key), message, options);
@@ -212,7 +212,7 @@ export class Kind<T = unknown> {
    *
    * Throws `LogEnded` when the entity is deleted, and `LogTrimmed` after a gap.
    */
-  tail<V>(key: string, log: string, { codec = json, ...options }: TailOptions & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
+  tail<V>(key: Key, log: string, { codec = json, ...options }: TailOptions & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
     return tail({ session: running.getStore(), kind: this.name, key: this.definition.checkKey(key), log, codec }, options);
   }
 }

@@ -6,6 +6,7 @@ import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { PlatformError } from './error.js';
 import { logIfIgnored } from './ignored.js';
+import { keyText, type Key } from './keys.js';
 import { isMergeable, Merger } from './merger.js';
 import { address, query, request, requireV2, secretUrl, submit, type Reply } from './protocol.js';
 import { Session } from './session.js';
@@ -129,8 +130,9 @@ function openSession(queue: Queue, turn: Turn, begun: Begun, kind: string, again
   return session;
 }
 
-async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) => R | Promise<R>, { epoch, pipelined }: TransactionOptions, definition?: Definition<T>): Promise<R> {
-  const name = address(kind, definition?.checkKey(key) ?? key);
+async function run<T, R>(kind: string, id: Key, work: (entity: Entity<T>) => R | Promise<R>, { epoch, pipelined }: TransactionOptions, definition?: Definition<T>): Promise<R> {
+  const key = definition?.checkKey(id) ?? keyText(id);
+  const name = address(kind, key);
   const parametersFor = (epoch?: string) => `${name}&${query({ epoch, pipelined: pipelined || undefined })}`;
   const turn: Turn = { parameters: parametersFor(epoch), definition, start() {} };
   const queue = queues.get(name) ?? new Queue();
@@ -158,7 +160,7 @@ async function run<T, R>(kind: string, key: string, work: (entity: Entity<T>) =>
   }
 }
 
-export function transactionOf<T, R>(definition: Definition<T>, key: string, work: (entity: Entity<T>) => R | Promise<R>, options: TransactionOptions = {}): Promise<R> {
+export function transactionOf<T, R>(definition: Definition<T>, key: Key, work: (entity: Entity<T>) => R | Promise<R>, options: TransactionOptions = {}): Promise<R> {
   return logIfIgnored(run(definition.name, key, work, options, definition));
 }
 
@@ -169,7 +171,7 @@ export function transactionOf<T, R>(definition: Definition<T>, key: string, work
  * Fails with status 421 if another node owns the key, 412 if the key has changed its owner since `epoch`, and 503 while it moves.
  */
 export function transaction<T, R>(
-  key: string,
+  key: Key,
   work: (entity: Entity<T>) => R | Promise<R>,
   { kind = DEFAULT_KIND, ...options }: TransactionOptions & { kind?: string } = {},
 ): Promise<R> {

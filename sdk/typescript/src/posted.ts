@@ -11,7 +11,7 @@ import { Job } from './job.js';
 import type { Kind } from './kind.js';
 import { decodeMessage, decodeRejection, REJECTED } from './messages.js';
 import { declareRoutes, type Endpoint } from './routes.js';
-import { isRejection, statusOf } from './statuses.js';
+import { contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
 
 /** A kind with any type of value. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- Kind is invariant in its type.
@@ -29,8 +29,6 @@ interface Exchange {
 
 /** What follows the colon in the name of a timer or job. */
 const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
-
-const reasonOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
 
 /** This status uses up no attempt, because another version of the program may be able to run the job. */
 const EXCUSED = 501;
@@ -82,7 +80,9 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
     const failed = job && (isExcused(error) || !definition.findHandler('job', job.jobName)) ? EXCUSED : 500;
     const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
     if (status >= 500) console.error(error);
-    respond(status, reasonOf(error), isRejected ? { 'funk-rejected': 'true' } : undefined);
+    const { text, isJson } = await contentOf(error);
+    const headers = { ...(isRejected && { 'funk-rejected': 'true' }), ...(isJson && caller === 'call' && { 'content-type': 'application/json' }) };
+    if (!entity.signal.aborted) respond(status, text, headers);
   } finally {
     entity.signal.removeEventListener('abort', stop);
     attempt?.cutOff();

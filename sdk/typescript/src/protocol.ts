@@ -32,12 +32,12 @@ export function request(method: Method, url: string, { body = '', onHead, ...opt
     if (!path) throw new FunkError(500, 'the state URL is not from a funk proxy; let only the proxy reach this program');
     const call = httpRequest({ ...options, host: '127.0.0.1', port, path, method, agent }, (response) => {
       const { statusCode = 500, headers } = response;
-      const Failure = headers['funk-handled'] ? CalleeError : PlatformError;
+      const failure = () => (headers['funk-handled'] ? new CalleeError(statusCode, text, headers['content-type'] === 'application/json') : new PlatformError(statusCode, text));
       if (statusCode < 300) onHead?.(headers);
       let text = '';
       response.setEncoding('utf8').on('error', reject);
       response.on('data', (chunk: string) => (text += chunk));
-      response.on('end', () => (statusCode >= 300 ? reject(new Failure(statusCode, text)) : resolve({ text, headers })));
+      response.on('end', () => (statusCode >= 300 ? reject(failure()) : resolve({ text, headers })));
     });
     call.on('error', reject).end(body);
   });

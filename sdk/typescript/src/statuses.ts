@@ -1,5 +1,5 @@
-// Finds the status with which a handler has refused a call or a message.
-import { FunkError, PlatformError } from './error.js';
+// Finds the status and the body with which a handler has refused a call or a message.
+import { contentTypeOf, FunkError, PlatformError } from './error.js';
 import { isExcused } from './failures.js';
 
 /** These ask for a retry. */
@@ -12,6 +12,7 @@ interface Exception {
   statusCode?: unknown;
   expose?: unknown;
   getResponse?: unknown;
+  res?: Response;
   isBoom?: unknown;
   output?: { statusCode?: unknown };
   digest?: unknown;
@@ -35,4 +36,16 @@ export function statusOf(error: unknown): number | undefined {
 export function isRejection(error: unknown): boolean {
   const status = statusOf(error) ?? 500;
   return status < 500 && !TRANSIENT_STATUSES.includes(status) && !(error instanceof PlatformError) && !isExcused(error);
+}
+
+export const reasonOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
+
+/** The message of an error, or the body of the response that Hono's exception may have. */
+export async function contentOf(error: unknown): Promise<{ text: string; isJson: boolean }> {
+  const { res }: Exception = error ?? {};
+  const hasBody = statusOf(error) !== undefined && typeof res?.clone === 'function' && !res.bodyUsed;
+  // A copy, because the program may throw one exception many times.
+  const body = hasBody ? await res.clone().text() : '';
+  const type = body ? res?.headers.get('content-type') : error instanceof FunkError ? contentTypeOf(error) : undefined;
+  return { text: body || reasonOf(error), isJson: /^application\/([\w.-]+\+)?json\b/.test(type ?? '') };
 }

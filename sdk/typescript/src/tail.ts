@@ -8,6 +8,8 @@ import type { Session } from './session.js';
 
 /** The entity of a log was deleted or has expired, or that cannot be ruled out. Authorise the reader again. The status is 410. */
 export class LogEnded extends PlatformError {
+  override readonly name = 'LogEnded';
+
   constructor() {
     super(410, 'the entity of this log has ended; authorise the reader again');
   }
@@ -15,6 +17,8 @@ export class LogEnded extends PlatformError {
 
 /** Entries of a log were deleted before they were read. The status is 410. */
 export class LogTrimmed extends PlatformError {
+  override readonly name = 'LogTrimmed';
+
   constructor() {
     super(410, 'the log was trimmed past this position; read it anew, or pass onGap');
   }

@@ -1,6 +1,7 @@
 // Calls, rejections and converted keys. kinds.test.mjs runs these tests on its cluster.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { LogEnded, LogTrimmed } from 'funk-cluster';
 import { until } from './cluster.mjs';
 
 export function testPayments({ client, url }) {
@@ -26,6 +27,24 @@ export function testPayments({ client, url }) {
       const response = await fetch(`${url}/payer/${key}/callThrow`, { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify([how, status]) });
       assert.deepEqual([response.status, await post(`/wallet/${key}/runs`), await post(`/wallet/${key}/get`)], [expected, 1, null]);
     }));
+
+  test("Hono responds with a handler's FunkError, and with the body of a callee's exception", async () => {
+    await assert.rejects(post('/payer/4/hono/refuse'), { status: 409, message: 'refused' });
+    assert.equal(await post('/payer/4/get'), null);
+    const response = await fetch(`${url}/payer/4/hono/relay`, { method: 'POST' });
+    assert.deepEqual([response.status, response.headers.get('content-type'), await response.text()], [403, 'application/json', '{"need":5}']);
+  });
+
+  test('a caller can catch the error of a call, which says what has failed', () => {
+    const invalid = [404, false, 'this key is not valid'];
+    const rows = [[5, 503, true, 'refused'], ['', 400, false, 'a key cannot be empty'], [' ', ...invalid], ['9007199254740993', ...invalid], [2 ** 53, ...invalid]];
+    return forAll(rows, async (key, [callee, ...expected]) => {
+      await post(`/payer/${key}/catchThrow`, callee);
+      assert.deepEqual(await valueOf('payer', key), expected);
+    });
+  });
+
+  test('the errors of logs print with their names', () => assert.match(`${new LogEnded()} ${new LogTrimmed()}`, /^LogEnded: .* LogTrimmed: /));
 
   test('a rejected message changes nothing, and the next is handled', () =>
     forAll([['funk', 409], ['hono', 400]], async (key, how) => {

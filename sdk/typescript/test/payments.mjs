@@ -27,6 +27,7 @@ wallets.on(Book, (wallet, date) => {
 const errors = {
   funk: (status) => new FunkError(status, 'refused'),
   hono: (status) => new HTTPException(status, { message: 'refused' }),
+  response: (status) => new HTTPException(status, { res: Response.json({ need: 5 }) }),
   fastify: () => Object.assign(new Fastify.errorCodes.FST_ERR_NOT_FOUND(), { message: 'refused' }),
   // Express's parsers fail with the exceptions of http-errors.
   express: () => new Promise((resolve) => express.json()({ headers: { 'content-length': '1', 'content-type': 'application/json; charset=x' } }, {}, resolve)),
@@ -59,6 +60,7 @@ const actions = {
   timer: (payer) => payer.setTimer('settle', { after: 0 }),
   job: (payer, name) => payer.startJob(name),
   callThrow: (payer, how) => payer.call(wallets, payer.key, Throw(how)),
+  catchThrow: (payer, key) => payer.call(wallets, key, Throw(['funk', 503])).catch(({ status, isHandled, message }) => payer.set([status, isHandled, message])),
   sendThrow: (payer, how) => [Throw(how), Pay(1)].forEach((sent) => payer.send(wallets, payer.key, sent)),
   sendBook: (payer) => payer.send(wallets, payer.key, Book(new Date(0))),
   async codecs({ key }) {
@@ -82,6 +84,8 @@ const claim = (payer) => payer.update((count = 0) => count + 1);
 
 const hono = new Hono();
 hono.post('/payer/:id/hono/claim', validator('param', ({ id }) => ({ id: id.toLowerCase() })), payers.honoHandler('id', async (payer, c) => c.json(await claim(payer))));
+hono.post('/payer/:id/hono/refuse', (c) => payers.withEntity(c.req.raw, c.req.param('id'), (payer) => claim(payer).then(() => Promise.reject(errors.funk(409)))));
+hono.post('/payer/:id/hono/relay', payers.honoHandler('id', (payer) => actions.callThrow(payer, ['response', 403])));
 const fastify = Fastify();
 fastify.post('/payer/:id/fastify/claim', { schema: { params: { type: 'object', properties: { id: { type: 'integer' } } } } }, payers.fastifyHandler('id', claim));
 await fastify.ready();
@@ -90,5 +94,5 @@ export const paymentRoutes = express.Router();
 for (const kind of [payers, wallets]) paymentRoutes.post(`/${kind.name}/:key/:action`, express.json({ strict: false }), kind.nodeHandler('key', run));
 paymentRoutes.post('/payer/:key/untyped/:action', nodeHandler(run));
 paymentRoutes.post('/payer/:id/express/claim', payers.nodeHandler((request) => parseInt(request.params.id), async (payer, request, response) => response.json(await claim(payer))));
-paymentRoutes.post('/payer/:id/hono/claim', getRequestListener(hono.fetch));
+paymentRoutes.post('/payer/:id/hono/:action', getRequestListener(hono.fetch));
 paymentRoutes.post('/payer/:id/fastify/claim', (request, response) => fastify.routing(request, response));

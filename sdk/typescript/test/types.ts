@@ -47,6 +47,7 @@ const app = express();
 app.post('/:id', orders.nodeHandler('id', async (order, request: Request, response: Response) => {
   const isReserved: boolean = await order.call(stock, 'fig', Reserve({ order: order.key }));
   order.send(orders, order.key, SoldOut());
+  order.send(orders, 7, SoldOut());
   response.json([isReserved, request.path]);
 }));
 attach(app.listen(0), [orders, stock]).closeAllConnections();

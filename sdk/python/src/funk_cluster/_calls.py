@@ -53,7 +53,7 @@ class OutgoingCall:
                 return (yield from exchange(request)).content
             except FunkError as error:
                 if error.is_handled or error.status not in RETRIED_STATUSES or time.monotonic() >= deadline:
-                    raise CallError(error.status, error.message, is_handled=error.is_handled) from error
+                    raise CallError(error.status, error.message, is_handled=error.is_handled, is_json=error.is_json) from error
             self._may_have_run = True
             backoff = min(2 * backoff, MAX_BACKOFF)
             yield Pause(random.uniform(backoff / 2, backoff))

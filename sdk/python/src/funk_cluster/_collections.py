@@ -43,6 +43,8 @@ class Reader:
     after: str | None
     cursor: str
     on_gap: OnGap | None
+    # Otherwise it also ends when its log is cleared.
+    follows_entity: bool = True
 
 
 class Collection(Generic[T]):
@@ -177,7 +179,11 @@ class BaseLog(Collection[T]):
         request = Request("GET", f"{session.url_for_others()}/wait{wanted}", headers={"funk-cursor": reader.cursor})
         page = (yield from exchange(request)).json()
         if page.get("ended"):
-            raise LogEnded(410, f"the log {self._name} has ended with its entity")
+            ended = LogEnded(410, f"the log {self._name} has ended with its entity")
+            # A save on close would revive the entity, or change the next one with its key.
+            if session.is_websocket and reader.follows_entity:
+                session.failure = session.failure or ended
+            raise ended
         entries = self._entries(page)
         reader.cursor = page.get("cursor", reader.cursor)
         reader.after = entries[-1].id if entries else reader.after
@@ -225,7 +231,7 @@ class Log(BaseLog[T]):
         It takes no lock, and releases none: commit first, or no other request can append.
         It reports an end and a gap as `tail` does, and also raises `LogEnded` if the log of `after` was cleared.
         """
-        return self._next(Reader(after, "after" if after else self._session.cursor, on_gap), timeout)
+        return self._next(Reader(after, "after" if after else self._session.cursor, on_gap, follows_entity=not after), timeout)
 
     def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> Iterator[Entry[T]]:
         """Yields each entry after the one with this `id`, once it is durable. Commit first, as for `wait`.
@@ -263,7 +269,7 @@ class AsyncLog(BaseLog[T]):
 
     async def wait(self, after: str | None = None, *, timeout: float = WAIT_TIMEOUT, on_gap: OnGap | None = None) -> list[Entry[T]]:
         """Waits for the next durable entries, as `Log.wait` does. `on_gap` may be `async`."""
-        return await self._next(Reader(after, "after" if after else self._session.cursor, on_gap), timeout)
+        return await self._next(Reader(after, "after" if after else self._session.cursor, on_gap, follows_entity=not after), timeout)
 
     async def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> AsyncIterator[Entry[T]]:
         """Yields each durable entry until the entity ends, as `Log.tail` does. `on_gap` may be `async`."""

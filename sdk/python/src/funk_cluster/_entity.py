@@ -10,6 +10,7 @@ from . import _running, _wire
 from ._caller import Posted, Refused, check_caller
 from ._codec import Codec, load
 from ._collections import AsyncLog, AsyncMap, Log, Map
+from ._keys import Key, key_text
 from ._kind import DEFAULT_KIND, Kind
 from ._messages import Call, schema_of
 from ._outside import OutsideSession
@@ -30,6 +31,12 @@ def _when(after: float | timedelta | None, at: datetime | None) -> str:
     if at is not None and after is None:
         return f"at={at.timestamp():f}"
     raise ValueError("give either `after` or `at`")
+
+
+def _receiver(key: Key, kind: Kind | None = None) -> str:
+    if not isinstance(key, Key):
+        raise TypeError(f"a key must be a str, an int or a UUID, not {type(key).__name__}")
+    return escape(kind._key(key) if kind else key_text(key))
 
 
 class View(Generic[V]):
@@ -167,11 +174,11 @@ class BaseEntity(View[V]):
         self._session.delete()
 
     @overload
-    def send(self, key: str, message: object, *, after: float | timedelta = 0) -> None: ...
+    def send(self, key: Key, message: object, *, after: float | timedelta = 0) -> None: ...
     @overload
-    def send(self: "BaseEntity[object]", kind: Kind, key: str, message: object, /, *, after: float | timedelta = 0) -> None: ...
+    def send(self: "BaseEntity[object]", kind: Kind, key: Key, message: object, /, *, after: float | timedelta = 0) -> None: ...
     @overload
-    def send(self, kind: Kind, key: str, message: Sendable, /, *, after: float | timedelta = 0) -> None: ...
+    def send(self, kind: Kind, key: Key, message: Sendable, /, *, after: float | timedelta = 0) -> None: ...
     def send(self, *arguments: Any, after: float | timedelta = 0, **named: Any) -> None:
         """Commits a message with this transaction. It takes effect once, in the handler that `kind` has for its class.
 
@@ -183,15 +190,15 @@ class BaseEntity(View[V]):
         else:
             self._send_plain(_after(after), *arguments, **named)
 
-    def _send_typed(self, when: str, kind: Kind, key: str, message: object) -> None:
+    def _send_typed(self, when: str, kind: Kind, key: Key, message: object) -> None:
         self._session.check_receiver(kind)
-        receiver = f"key={escape(key)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
+        receiver = f"key={_receiver(key, kind)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
         sender = self._session.kind
         notify = "&notify=true" if sender and schema_of(type(message)).name in sender._rejections else ""
         self._session.write("POST", f"/send?{receiver}&{when}{notify}", kind._pack(message))
 
-    def _send_plain(self, when: str, key: str, message: object) -> None:
-        self._session.write("POST", f"/send?key={escape(key)}&{when}", self._session.codec.encode(type(message), message))
+    def _send_plain(self, when: str, key: Key, message: object) -> None:
+        self._session.write("POST", f"/send?key={_receiver(key)}&{when}", self._session.codec.encode(type(message), message))
 
     def _check_handler(self, work: str, name: str) -> None:
         """Without one it would be retried for ever. The kind `proxy` may have a route in its place."""
@@ -328,12 +335,12 @@ class Entity(BaseEntity[V], Snapshot[V]):
         return self._session.run(self._take_unread_signals(job, model))
 
     @overload
-    def call(self, kind: Kind, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    def call(self, kind: Kind, key: Key, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    def call(self, kind: Kind, key: Key, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
-    def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+    def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """Runs the handler that `kind` has for the message, and returns its result. Raises `CallError`.
 
         The result has the type `reply`, or else the one that the message declares with `Call`, or else that of the handler's annotation.
@@ -387,17 +394,17 @@ class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
         return await self._session.arun(self._take_unread_signals(job, model))
 
     @overload
-    async def call(self, kind: Kind, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    async def call(self, kind: Kind, key: Key, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    async def call(self, kind: Kind, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    async def call(self, kind: Kind, key: Key, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     # Where the reply does not fit its use, mypy tries further overloads. The next two keep it from reaching `Any`.
     @overload
-    async def call(self, kind: Kind, key: str, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
+    async def call(self, kind: Kind, key: Key, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
     @overload
-    async def call(self, kind: Kind, key: str, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
+    async def call(self, kind: Kind, key: Key, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
-    async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
-    async def call(self, kind: Kind, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+    async def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    async def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """See `Entity.call`."""
         return await _wire.arun(kind._call(self._session, key, message, reply, idempotency_key))
 
@@ -419,8 +426,8 @@ class transaction(Generic[V]):
     With `pipelined`, reads return changes that are not durable yet. Pass what you read to nothing but the entity until the block has ended.
     """
 
-    def __init__(self, key: str, epoch: int | None = None, *, kind: Kind[V] | None = None, pipelined: bool = False) -> None:
-        self._session, self._epoch = OutsideSession(kind, key, pipelined), epoch
+    def __init__(self, key: Key, epoch: int | None = None, *, kind: Kind[V] | None = None, pipelined: bool = False) -> None:
+        self._session, self._epoch = OutsideSession(kind, kind._key(key) if kind else key_text(key), pipelined), epoch
 
     def _begin(self) -> Steps[None]:
         self._session.is_nested = any(isinstance(session, OutsideSession) for session in _running.open_sessions())

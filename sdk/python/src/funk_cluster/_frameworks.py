@@ -23,14 +23,20 @@ def _loaded(name: str) -> Any:
     return getattr(sys.modules.get(module), attribute, ())
 
 
+def _with_detail(status: int, detail: object) -> FunkError:
+    return FunkError(status, detail) if isinstance(detail, str) else FunkError(status, to_json(detail, fallback=str).decode(), is_json=True)
+
+
 def with_status(error: Any) -> FunkError | None:
     """The status and the text of an exception, if it has a status."""
     if isinstance(error, FunkError):
         return error
     if isinstance(error, (_loaded("starlette.exceptions.HTTPException"), _loaded("rest_framework.exceptions.APIException"))):
-        return FunkError(error.status_code, error.detail if isinstance(error.detail, str) else to_json(error.detail, fallback=str).decode())
+        return _with_detail(error.status_code, error.detail)
     if isinstance(error, _loaded("werkzeug.exceptions.HTTPException")):
-        return FunkError(error.code or error.get_response().status_code, str(error.description or error.name))
+        if (response := error.response) is not None:
+            return FunkError(error.code or response.status_code, response.get_data().decode(errors="replace"), is_json=response.is_json)
+        return _with_detail(error.code or 500, error.description or error.name)
     for name, status in DJANGO_STATUSES.items():
         if isinstance(error, _loaded(name)):
             return FunkError(status, str(error) or type(error).__name__)

@@ -10,6 +10,7 @@ from typing import Any, Unpack, overload
 
 from ._attempt import TIMED_OUT, Action, Attempt, NotYet, complete
 from ._entity import AsyncEntity, BaseEntity, Entity
+from ._keys import Key
 from ._kind import Kind
 from ._outcomes import ask_outcome, result_of
 from ._session import Session
@@ -83,8 +84,8 @@ class BaseJob(BaseEntity[V]):
             winner["value"] = self._attempt.decode(models[winner["type"]].get(winner["name"], Any), body_of(winner))
         return Winner(winner["name"], winner["value"])
 
-    async def _ask_outcome(self, kind: Kind, key: str, job: str) -> bytes:
-        outcome = await self._attempt.beside(ask_outcome(self._session.url_for_others, kind.name, key, job, POLL_SECONDS))
+    async def _ask_outcome(self, kind: Kind, key: Key, job: str) -> bytes:
+        outcome = await self._attempt.beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
         if outcome["state"] == "running":
             raise NotYet
         return json.dumps(outcome).encode()
@@ -164,7 +165,7 @@ class Job(BaseJob[V], Entity[V]):
         """
         return _complete(self._race(name, signals, events, steps or {}, timeout))
 
-    def wait_for_job(self, name: str, kind: Kind, key: str, job: str, model: Any = Any) -> Any:
+    def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
         """A step that waits for another job of any entity, as `Kind.job_result` does. Several can run at once."""
         return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
@@ -235,7 +236,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         """See `Job.race`."""
         return await self._race(name, signals, events, steps or {}, timeout)
 
-    async def wait_for_job(self, name: str, kind: Kind, key: str, job: str, model: Any = Any) -> Any:
+    async def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
         """See `Job.wait_for_job`."""
         return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
 

@@ -5,16 +5,48 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import MAX_PREC, Context, Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeAlias
 from unicodedata import normalize
+from uuid import UUID
 
 from pydantic import TypeAdapter
 from pydantic_core import to_json
 
+from ._calls import CallError
 from ._endpoints import Parameter
 
 # A decimal with a larger exponent keeps it, so that a short key cannot expand to a huge text.
 MAX_EXPONENT = 100
+
+# The entity's key is its text.
+Key: TypeAlias = str | int | UUID
+Convert: TypeAlias = Callable[[str], Key]
+
+
+class InvalidKey(CallError):
+    """No entity can have this key. It is a `CallError`, because a call raises no other status."""
+
+
+def key_text(key: Key, convert: Convert | None = None) -> str:
+    """Fails unless the key is the text of what it is converted to."""
+    if key in (None, ""):
+        raise InvalidKey(400, "a key cannot be empty")
+    text = key if isinstance(key, str) else str(key)
+    if not convert:
+        return text
+    try:
+        converted = convert(text)
+    except Exception as error:
+        raise InvalidKey(404, "this key is not valid") from error
+    if not isinstance(converted, Key):
+        raise TypeError("the `key` of a kind must return a str, an int or a UUID, or raise")
+    if str(converted) != text:
+        raise InvalidKey(404, advice(str(converted)))
+    return text
+
+
+def advice(canonical: str) -> str:
+    return f"no entity has a key in this spelling; write it as {canonical!r}" if canonical else "this key is not valid"
 
 
 def _normalised(value: Any) -> Any:

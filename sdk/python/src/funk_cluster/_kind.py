@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
 from ._calls import OutgoingCall
+from ._keys import Convert, Key, key_text
 from ._messages import Call
 from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
@@ -37,19 +38,23 @@ class Kind(Generic[V_co]):
     The name is stored, and is the `kind=` of their routes. `migrate(version, data)` takes the JSON of an earlier version of the value, and
     returns that of the current one. A handler takes an `AsyncEntity[Order]` if it is `async`, and otherwise an `Entity[Order]`.
 
+    `key` converts a key, as `int`, `UUID` or `str.lower` do, or raises. Any spelling but that of its result fails with 404.
+
     Type checkers infer `Kind[Order]` from a class. For a union, write `Kind[Draft | Placed]("order", Draft | Placed)`.
     """
 
     @overload
-    def __init__(self, name: str, model: type[V_co], *, version: int = 1, migrate: Migrate | None = None) -> None: ...
+    def __init__(self, name: str, model: type[V_co], *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None: ...
     @overload
-    def __init__(self, name: str, model: Any = None, *, version: int = 1, migrate: Migrate | None = None) -> None: ...
-    def __init__(self, name: str, model: Any = None, *, version: int = 1, migrate: Migrate | None = None) -> None:
+    def __init__(self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None: ...
+    def __init__(self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"the name of a kind has 1 to 64 letters, digits, '_' and '-', unlike {name!r}")
         if version > 1 and model in (None, bytes):
             raise ValueError(f"the kind {name} needs a model other than bytes to have versions")
-        self.name, self.model = name, model
+        if key is not None and not callable(key):
+            raise TypeError(f"the `key` of the kind {name} must be a function, such as int")
+        self.name, self.model, self._convert_key = name, model, key
         self._schema = Schema(f"the value of this {name}", version, migrate)
         # By `timer`, `job`, `message`, `rejection` or `failure`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
@@ -99,31 +104,32 @@ class Kind(Generic[V_co]):
         """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
         return self._registrar("failure", "of a job")(handler)
 
-    def schedule(self, key: str, timer: str, *, every: Duration | None = None, cron: str | None = None, zone: str = "UTC") -> None:
+    def schedule(self, key: Key, timer: str, *, every: Duration | None = None, cron: str | None = None, zone: str = "UTC") -> None:
         """Sets a repeating timer of one entity as soon as the cluster serves. Call it at the program's start, after its handler is registered.
 
         It returns at once, logs its errors, and needs FUNK_STATE_URL_FILE. The timer stays until it is cancelled.
         """
         new_name("timers", timer)
         self._handler("timer", timer)
-        start_thread(set_schedule, timer, query({"kind": self.name, "key": key, "timer": timer, **repetition(every, cron, zone)}))
+        start_thread(set_schedule, timer, query({"kind": self.name, "key": self._key(key), "timer": timer, **repetition(every, cron, zone)}))
 
-    async def job_result(self, key: str, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
+    async def job_result(self, key: Key, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
         """Waits for the end of a job, and returns what it has given to `set_result`. Raises `JobFailed`, or `TimeoutError` while it runs.
 
         Returns None if the job has set no result, was cancelled, or was never started. Commit the transaction that starts it first.
         """
         return await _wire.arun(self._job_result(key, job, model, timeout))
 
-    def job_result_sync(self, key: str, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
+    def job_result_sync(self, key: Key, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
         """`job_result` for threads."""
         _wire.check_may_block()
         return _wire.run(self._job_result(key, job, model, timeout))
 
-    def _job_result(self, key: str, job: str, model: Any, timeout: Duration) -> Steps[Any]:
-        if any(own.is_in_transaction and (own.kind_name, own.key) == (self.name, key) for own in _running.open_sessions()):
+    def _job_result(self, key: Key, job: str, model: Any, timeout: Duration) -> Steps[Any]:
+        text = self._key(key)
+        if any(own.is_in_transaction and (own.kind_name, own.key) == (self.name, text) for own in _running.open_sessions()):
             raise FunkError(500, "the job cannot run while this transaction is open; commit() first")
-        return _running.from_here(lambda url: await_result(url, self.name, key, job, model, timeout))
+        return _running.from_here(lambda url: await_result(url, self.name, text, job, model, timeout))
 
     def index(self, name: str, terms: Derive[V_co], *, version: int = 1) -> Index:
         """Declares an index: `by_status = orders.index("status", lambda order: [order.status])`.
@@ -182,35 +188,38 @@ class Kind(Generic[V_co]):
         return functools.partial(with_entity, self, Declaration(self.name, parameter, options))
 
     @overload
-    async def call(self, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    async def call(self, key: Key, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    async def call(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    async def call(self, key: Key, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     # Where the reply does not fit its use, mypy tries further overloads. The next two keep it from reaching `Any`.
     @overload
-    async def call(self, key: str, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
+    async def call(self, key: Key, message: Call[Any], *, idempotency_key: str | None = None) -> object: ...
     @overload
-    async def call(self, key: str, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
+    async def call(self, key: Key, message: object, reply: type[object], *, idempotency_key: str | None = None) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
-    async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
-    async def call(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+    async def call(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    async def call(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """Calls an entity from code that has none, such as a route without a key. It needs FUNK_STATE_URL_FILE. See `AsyncEntity.call`."""
         return await _wire.arun(self._call(None, key, message, reply, idempotency_key))
 
     @overload
-    def call_sync(self, key: str, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
+    def call_sync(self, key: Key, message: Call[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    def call_sync(self, key: str, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
+    def call_sync(self, key: Key, message: object, reply: type[T], *, idempotency_key: str | None = None) -> T: ...
     @overload
-    def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
-    def call_sync(self, key: str, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
+    def call_sync(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
+    def call_sync(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
         """`call` for threads."""
         _wire.check_may_block()
         return _wire.run(self._call(None, key, message, reply, idempotency_key))
 
-    def _call(self, caller: "Session | None", key: str, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
+    def _call(self, caller: "Session | None", key: Key, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
         body = self._pack(message)
         read = _messages.reply_reader(type(message), reply, self._handler("message", _messages.schema_of(type(message)).name))
-        return read((yield from OutgoingCall(self.name, key, body, idempotency_key).send(caller)))
+        return read((yield from OutgoingCall(self.name, self._key(key), body, idempotency_key).send(caller)))
+
+    def _key(self, key: Key) -> str:
+        return key_text(key, self._convert_key)
 
     def _check_model(self, model: Any) -> None:
         if self.model not in (None, model):

@@ -84,7 +84,8 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
         if session.caller == "job" and session.is_unreadable(error):
             return Reply(EXCUSED, f"this program cannot read what is stored: {error}".encode(errors="replace"))
         if isinstance(error, FunkError):
-            return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"))
+            added = {"content-type": "application/json"} if error.is_json and session.caller == "call" else {}
+            return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"), added)
         # This becomes the reason of its failure, and reaches no client.
         if session.caller == "job":
             return Reply(500, f"{type(error).__name__}: {error}".encode(errors="replace"))
@@ -125,7 +126,7 @@ async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> byte
         if session.failure or session.is_unreadable(error) or not (own := own_error(error)):
             raise
         is_rejected = session.caller == "message" and is_final(own.status)
-        raise (Rejected if is_rejected else FunkError)(own.status, own.message) from error
+        raise (Rejected if is_rejected else FunkError)(own.status, own.message, is_json=own.is_json) from error
     return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._frameworks import with_status
+from ._keys import InvalidKey
 from ._messages import Envelope
 from ._wire import FunkError, body_of, unescape
 
@@ -33,7 +34,8 @@ def own_error(error: Exception) -> FunkError | None:
     if isinstance(error, ExceptionGroup):
         members = [own_error(member) for member in error.exceptions]
         return members[0] if all(members) else None
-    if isinstance(error, FunkError) and not error.is_handled:
+    # No retry cures an invalid key.
+    if isinstance(error, FunkError) and not (error.is_handled or isinstance(error, InvalidKey)):
         # The program and the SDK raise the same class.
         packages = [frame.f_globals.get("__package__") for frame, _ in traceback.walk_tb(error.__traceback__)]
         if packages[-1:] == [__package__]:

@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 from ._caller import Refused
 from ._frameworks import not_found
-from ._keys import is_spelling_of
+from ._keys import InvalidKey, advice, is_spelling_of
 from ._kind import Kind
 from ._session import Session
 from ._wire import FunkError, Steps
@@ -39,8 +39,14 @@ def session_of(request: Mapping[str, Any], kind: Kind | None = None, key: object
         raise FunkError(500, f"{text}. A TestClient bypasses the proxy: in tests, use the fixture `funk`")
     if kind:
         if session.kind_name == kind.name and _is_converted(request, session.key, key):
-            refuse_spelling(request, session, str(key))
+            refuse_key(request, session, advice(str(key)))
         session.bind(kind, key)
+    # Timers, messages and jobs still reach what is stored under another spelling.
+    if session.kind and session.caller == "client":
+        try:
+            session.kind._key(session.key)
+        except InvalidKey as error:
+            refuse_key(request, session, error.message)
     return session
 
 
@@ -52,9 +58,9 @@ def _is_converted(request: Mapping[str, Any], routed: str, key: object) -> bool:
     return is_spelling_of(routed, key) or (routed in segments and str(key) not in segments)
 
 
-def refuse_spelling(request: Mapping[str, Any], session: Session, canonical: str) -> NoReturn:
+def refuse_key(request: Mapping[str, Any], session: Session, reason: str) -> NoReturn:
     """Fails the request with 404. Its entity stays unusable even if the program catches that."""
-    session.failure = Refused(404, f"no entity has a key in this spelling; write it as {canonical!r}")
+    session.failure = Refused(404, reason)
     raise not_found(request, session.failure.message)
 
 

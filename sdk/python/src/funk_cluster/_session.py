@@ -89,6 +89,7 @@ class Session:
         self.has_completed = False
         # Binds a reader of a log to this entity, so that it never gets the entries of the next one with the same key.
         self.cursor = NEW_CURSOR
+        self.is_websocket = False
         # Whether a job has begun a wait, which its response commits.
         self.is_waiting = False
         # Whether the proxy stores the errors of steps, and has races.

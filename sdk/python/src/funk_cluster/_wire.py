@@ -61,12 +61,22 @@ class FunkError(Exception):
     """
 
     is_handled = False
+    is_json = False
 
-    def __init__(self, status: int, message: str, *, is_handled: bool = False) -> None:
+    def __init__(self, status: int, message: str, *, is_handled: bool = False, is_json: bool = False) -> None:
         super().__init__(status, message)
         self.status = status
         self.message = message
         self.is_handled = is_handled
+        self.is_json = is_json
+
+    @property
+    def detail(self) -> Any:
+        """The message, decoded if `is_json`: the `detail` of the `HTTPException` that the handler of a call has raised."""
+        try:
+            return json.loads(self.message) if self.is_json else self.message
+        except ValueError:
+            return self.message
 
     def __str__(self) -> str:
         return f"{self.message} ({self.status})"
@@ -162,7 +172,8 @@ def exchange(request: Request, on_head: Callable[[int, Headers], None] = lambda 
     except (httpx2.TransportError, OSError) as error:
         raise FunkError(502, f"the connection to the proxy failed, and a commit may have succeeded: {error!r}") from error
     if response.status >= 300:
-        raise FunkError(response.status, response.content.decode(errors="replace").strip(), is_handled="funk-handled" in response.headers)
+        text, is_json = response.content.decode(errors="replace").strip(), response.headers.get("content-type") == "application/json"
+        raise FunkError(response.status, text, is_handled="funk-handled" in response.headers, is_json=is_json)
     return response
 
 

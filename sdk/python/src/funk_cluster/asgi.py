@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from typing import Any
 
 from . import _posted, _running
 from ._caller import Refused
+from ._collections import LogEnded
 from ._entity import AsyncEntity, Entity
 from ._kind import Kind, by_name
 from ._response import SESSION, Response, current_request, session_of, writes_head
@@ -129,7 +131,7 @@ class FunkMiddleware:
             await _reply(_posted.Reply(error.status, error.message.encode()), send)
 
     async def _websocket(self, session: Session, scope: Message, receive: Receive, send: Send) -> None:
-        session.headers, is_accepted = None, False
+        session.headers, session.is_websocket, is_accepted = None, True, False
 
         async def send_with_changes(message: Message) -> None:
             nonlocal is_accepted
@@ -146,6 +148,11 @@ class FunkMiddleware:
             if not (is_accepted and session.is_interrupted_by(error)):
                 raise
             logger.warning("a WebSocket's last changes may not be stored: %s", error)
+        finally:
+            # The proxy does not know of this failure, and would keep the key locked.
+            if isinstance(session.failure, LogEnded) and session.is_in_transaction:
+                with suppress(FunkError):
+                    await session.arun(session.end("rollback"))
 
 
 async def _handle(session: Session, header: Callable[[str], str], receive: Receive, send: Send) -> None:

@@ -23,11 +23,12 @@ from ._calls import CallError
 from ._codec import load
 from ._collections import LogEnded, LogTrimmed
 from ._endpoints import dependants, parameters
-from ._keys import canonical, is_spelling_of
+from ._keys import advice, canonical, is_spelling_of
 from ._kind import Kind, by_name
 from ._messages import look_alikes
 from ._query import QueryError
-from ._response import refuse_spelling, session_of
+from ._rejections import own_error
+from ._response import refuse_key, session_of
 from ._routes import DECLARATION, Declaration
 from ._session import Session
 from ._typing import V
@@ -44,6 +45,7 @@ def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
     """Gives the requests of `app` their entities, and runs the handlers of `kinds`, outside all middleware, whenever that is added.
 
     A `CallError`, `QueryError`, `LogEnded` or `LogTrimmed` that a route does not catch becomes a response with its status.
+    So does a `FunkError` that the program raises.
     """
     kinds, build = by_name(kinds).values(), app.build_middleware_stack
 
@@ -57,12 +59,19 @@ def install(app: FastAPI, kinds: Iterable[Kind] = ()) -> None:
     app.build_middleware_stack = build_with_funk  # type: ignore[method-assign]
     for error in (CallError, QueryError, LogEnded, LogTrimmed):
         app.exception_handlers.setdefault(error, _respond)
+    app.exception_handlers.setdefault(FunkError, _respond_if_own)
+
+
+async def _respond_if_own(connection: HTTPConnection, error: FunkError) -> JSONResponse:
+    if not (400 <= error.status < 600 and own_error(error)):
+        raise error
+    return await _respond(connection, error)
 
 
 async def _respond(connection: HTTPConnection, error: FunkError) -> JSONResponse:
     if error.status == 500 or connection.scope["type"] != "http":
         raise error
-    return JSONResponse({"detail": error.message}, error.status)
+    return JSONResponse({"detail": error.detail}, error.status)
 
 
 def _spellings(connection: HTTPConnection, key: str) -> Iterator[str]:
@@ -90,7 +99,7 @@ async def _session(connection: HTTPConnection) -> AsyncIterator[Session]:
     if session.caller == "client":
         for spelling in _spellings(connection, session.key):
             if spelling != session.key:
-                refuse_spelling(connection.scope, session, spelling)
+                refuse_key(connection.scope, session, advice(spelling))
 
     async def run_for_thread(steps: Steps[T]) -> T:
         # The holder of a lock may need a thread again, to validate its response. So one that waits does not count against the pool.

@@ -20,6 +20,7 @@ import httpx2
 
 from . import _wire
 from ._client import Client
+from ._keys import Key, key_text
 from ._kind import Kind
 from ._wire import FunkError, named, operation, query
 
@@ -80,9 +81,9 @@ class Cluster(Client):
         status = self.status()
         return bool(status["chaos"] and status["rounds"] < rounds)
 
-    def fire_timer(self, kind: Kind | str, key: str, name: str) -> None:
+    def fire_timer(self, kind: Kind | str, key: Key, name: str) -> None:
         """Makes a timer due, and returns once its handler has run. Raises `FunkError` with 404 if it is not set."""
-        entity = query({"key": key, "kind": kind if isinstance(kind, str) else kind.name})
+        entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
         timer, rollback = named("timers", name), operation("POST", "/rollback")
         if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
             raise FunkError(404, f"the entity has no timer {name}")
@@ -90,12 +91,12 @@ class Cluster(Client):
         # A transaction begins after the timers that are due, and its read waits until their changes are durable.
         self._transact(entity, operation("GET", timer), rollback)
 
-    def skip_wait(self, kind: Kind | str, key: str, job: str, name: str | None = None, *, timeout: float = 30) -> None:
+    def skip_wait(self, kind: Kind | str, key: Key, job: str, name: str | None = None, *, timeout: float = 30) -> None:
         """Waits until a job sleeps, waits or backs off in a step, and lets that time pass. `name` chooses the sleep, wait or step.
 
         The job continues in the background. Raises `FunkError` with 404 if it has ended, or does not wait within `timeout` seconds.
         """
-        entity = query({"key": key, "kind": kind if isinstance(kind, str) else kind.name})
+        entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
         path, deadline = named("jobs", job), time.monotonic() + timeout
         skip = operation("POST", path + (named("skip", name) if name else "/skip"))
         while True:

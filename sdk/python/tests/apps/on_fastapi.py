@@ -12,7 +12,7 @@ from actions import Counter
 from anyio.to_thread import current_default_thread_limiter
 from fastapi import Depends, FastAPI, Header, HTTPException, Request, Response, WebSocket
 from fastapi.responses import StreamingResponse
-from funk_cluster import FunkError
+from funk_cluster import FunkError, LogEnded
 from funk_cluster.fastapi import AsyncEntity, Entity, FunkMiddleware, Message, Value, install
 
 
@@ -51,6 +51,13 @@ async def reserve(cart: Annotated[AsyncEntity, kinds.carts.keyed_by("id")], name
 @shop.post("/wallets/{id}")
 def deposit(wallet: Annotated[Entity[int], payments.wallets.keyed_by("id", state="inline")], id: int) -> list[int]:
     return payments.deposit(wallet)
+
+
+@shop.post("/tills/{id}")
+async def refuse(till: Annotated[AsyncEntity[int], payments.tills.keyed_by("id")], wallet: str = "") -> None:
+    if wallet:
+        await till.call(payments.wallets, wallet, payments.Fail("detail", 429))
+    raise FunkError(409, "closed")
 
 
 @shop.post("/bills/{id}")
@@ -131,6 +138,17 @@ async def socket(socket: WebSocket, entity: AsyncEntity) -> None:
         await entity.commit()
         await socket.send_text(text)
     entity.log("counts", int).append(-1)
+
+
+@api.websocket("/{route}/{key}/tail")
+async def tail(socket: WebSocket, entity: AsyncEntity) -> None:
+    await socket.accept()
+    try:
+        async for entry in entity.log("posts", str).tail():
+            await socket.send_text(entry.value)
+    except LogEnded:
+        await socket.send_text("ended")
+    entity.map("left", int).put("ann", 1)
 
 
 @api.post("/keyless")

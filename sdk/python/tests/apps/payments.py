@@ -32,7 +32,8 @@ class Reverse(bytes, Call[bytes]):
 
 wallets = Kind("wallet", int)
 bills = Kind("bill")
-KINDS = [wallets, bills]
+tills = Kind("till", int, key=int)
+KINDS = [wallets, bills, tills]
 runs: Counter[tuple[str, str]] = Counter()
 
 
@@ -41,6 +42,7 @@ def deposit(wallet: Entity[int]) -> list[int]:
     return [wallet.get()]
 
 
+@tills.on(Pay)
 @wallets.on(Pay)
 async def pay(wallet: AsyncEntity[int], message: Pay) -> int:
     wallet.set(paid := await wallet.get() + message.cents)
@@ -56,10 +58,10 @@ async def reverse(wallet: AsyncEntity[int], message: Reverse) -> bytes:
 
 def error_of(framework: str, status: int) -> Exception:
     """Each server imports only its own framework."""
-    if framework == "fastapi":
+    if framework in ("fastapi", "detail"):
         from fastapi import HTTPException
 
-        return HTTPException(status, "declined")
+        return HTTPException(status, {"need": 5} if framework == "detail" else "declined")
     if framework == "flask":
         from werkzeug.exceptions import default_exceptions
 
@@ -81,6 +83,8 @@ def fail(wallet: Entity[int], message: Fail) -> int:
         return "text"  # type: ignore[return-value]
     if message.how == "sdk":
         wallet.snapshot.log("notes", str).clear()
+    if message.how == "key":
+        wallet.send(tills, "07", Pay(1))
     if message.how == "callee":
         wallet.call(wallets, f"{wallet.key}/callee", Fail("own", message.status))
     raise error_of(message.how, message.status)

@@ -41,7 +41,7 @@ async def show(cart: AsyncEntity[Cart], message: Show) -> Cart:
     assert_type(await cart.get(Cart, None), Cart | None)
     assert_type(await cart.call(carts, "bob", message), Cart | None)
     cart.send(carts, "bob", message)
-    cart.send(carts, "bob", Clear())
+    cart.send(carts, 7, Clear())
     return assert_type(await cart.get(), Cart)
 
 
