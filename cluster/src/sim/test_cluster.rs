@@ -99,7 +99,6 @@ impl TestCluster {
     /// then, the summary or the report has a warning.
     pub async fn settle(&self) {
         self.heal().await;
-        let _aiming = Aiming::begin(&self.control);
         if !self.await_retries(SETTLING_HORIZON).await {
             warn("`settle` has returned while a job or a message waited for a retry");
         }
@@ -125,7 +124,7 @@ impl TestCluster {
         let passed =
             self.environment.now().since(begun) + lock(&self.control).skipped - skipped_before;
         let end = self.wall() + duration.saturating_sub(passed);
-        let _aiming = Aiming::begin(&self.control);
+        let aiming = Aiming::begin(&self.control);
         let (mut least, mut long_waits) = (MIN_JUMP, 0);
         for stop in 0.. {
             let begun = self.environment.now();
@@ -151,6 +150,7 @@ impl TestCluster {
             self.jump_to(next.unwrap_or(end).max(now + least).min(end))
                 .await;
         }
+        drop(aiming);
         self.await_retries(SKIPPING_HORIZON).await;
     }
 
@@ -174,6 +174,7 @@ impl TestCluster {
     /// Lets the work that is due run, and the retries within `horizon`. Returns whether no retry is left.
     async fn await_retries(&self, horizon: Duration) -> bool {
         let end = self.wall() + horizon;
+        let mut aiming = Some(Aiming::begin(&self.control));
         loop {
             let now = self.await_due(MAX_WAIT).await;
             let due = self.due(now + MAX_SKIPPED).await.unwrap_or_default();
@@ -183,7 +184,11 @@ impl TestCluster {
             match retry.at - now {
                 _ if retry.at > end => return false,
                 backoff if backoff <= MAX_AWAITED_BACKOFF => self.sleep(backoff).await,
-                _ => self.jump_to(retry.at).await,
+                _ => {
+                    // Each further crash would quadruple a job's backoff, until a correct job is left unfinished.
+                    drop(aiming.take());
+                    self.jump_to(retry.at).await;
+                }
             }
         }
     }

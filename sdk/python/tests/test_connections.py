@@ -1,6 +1,8 @@
 """The SDK's own HTTP client, against a server that sends given bytes and closes."""
 
 import asyncio
+import random
+from contextlib import suppress
 
 import pytest
 from funk_cluster import FunkError, _wire
@@ -46,3 +48,13 @@ def test_a_response_that_is_cut_anywhere_has_an_unknown_outcome(response: bytes)
 def test_a_line_break_in_an_idempotency_key_is_rejected() -> None:
     with pytest.raises(ValueError, match="line break"):
         asyncio.run(fetch_twice(SIZED, "a\r\nb: c"))
+
+
+@pytest.mark.parametrize("response", [SIZED, CHUNKED])
+def test_a_corrupt_response_never_hangs_or_raises_another_error(response: bytes) -> None:
+    chance = random.Random(0)
+    for _ in range(100):
+        corrupt = bytearray(response)
+        corrupt[chance.randrange(len(corrupt))] = chance.choice(b"-09f :\r\n\xff")
+        with suppress(FunkError):
+            asyncio.run(fetch_twice(bytes(corrupt)))

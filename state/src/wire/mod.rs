@@ -281,6 +281,7 @@ pub(crate) const MAX_IMPORTED_INDEX: u64 = i64::MAX as u64;
 
 /// A line of an export. Encoded by position: append only.
 #[derive(Clone, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "most lines are entities")]
 pub(crate) enum Import {
     /// The ids in the head mean nothing.
     Entity(Content, Head),
