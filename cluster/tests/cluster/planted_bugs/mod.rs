@@ -170,9 +170,9 @@ fn a_double_charge_is_found_shrunk_and_replayed() {
 /// The tutorial's budget is enough for these seeds on two slow cores.
 #[test]
 #[ignore = "long: .ci/full app"]
-fn long_each_bug_is_found_and_shrunk_within_20_seeds() {
+fn long_each_bug_is_found_and_shrunk_within_8_seeds() {
     for bug in BUGS {
-        assert_found(Check::new(0..20), bug);
+        assert_found(Check::new(0..8), bug);
     }
 }
 

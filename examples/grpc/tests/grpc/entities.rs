@@ -154,7 +154,7 @@ fn the_generated_client_works_in_a_simulation() {
                 let added = client.add(of("m", Reading { amount: 1 })).await;
                 assert_eq!(added.unwrap().into_inner().sum, sum);
             }
-            let each = client.add_each(of("m", readings([1, -9_999]))).await;
+            let each = client.add_each(of("m", readings([1, -9_999, 0]))).await;
             let mut sums = each.unwrap().into_inner();
             assert_eq!(sums.message().await.unwrap().unwrap().sum, sum + 1);
             assert_eq!(
