@@ -99,19 +99,19 @@ pub(crate) fn run(arguments: CaArgs) -> Result<u8, Failure> {
             })
         }
     };
-    write_out(&written?)
+    write_out(written?)
 }
 
 fn validity(days: Option<u32>) -> Validity {
     days.map_or(Validity::UNLIMITED, Validity::next_days)
 }
 
-fn init(dir: &Path, force: bool, validity: Validity) -> Result<String, Failure> {
+fn init(dir: &Path, force: bool, validity: Validity) -> Result<Vec<String>, Failure> {
     files::make_private_dir(dir)
         .map_err(|error| Failure::error(format!("cannot create {}: {error}", dir.display())))?;
     let layout = Layout::new(dir);
     let authority = Authority::with_validity(validity).map_err(Failure::error)?;
-    let written = write(
+    let mut lines = write(
         &[
             (layout.authority(), authority.certificate_pem()),
             (layout.authority_key(), &authority.key_pem()),
@@ -119,10 +119,11 @@ fn init(dir: &Path, force: bool, validity: Validity) -> Result<String, Failure> 
         force,
         "certificates issued by the old authority are then no longer accepted",
     )?;
-    Ok(format!(
-        "{written}next: issue certificates with `funk ca issue {} NAME`\n",
+    lines.push(format!(
+        "next: issue certificates with `funk ca issue {} NAME`",
         dir.display()
-    ))
+    ));
+    Ok(lines)
 }
 
 fn issue(
@@ -130,7 +131,7 @@ fn issue(
     name: &NodeId,
     force: bool,
     issue: impl FnOnce(&Authority) -> Result<Issued, TransportError>,
-) -> Result<String, Failure> {
+) -> Result<Vec<String>, Failure> {
     let layout = Layout::new(dir);
     let (certificate_file, key_file) = layout.issued(name);
     if key_file == layout.authority_key() {
@@ -163,14 +164,18 @@ fn issue(
 }
 
 /// Writes all of the files or none, unless the disk fails in between. Returns a list of them for the user.
-fn write(wanted: &[(PathBuf, &str)], force: bool, consequence: &str) -> Result<String, Failure> {
+fn write(
+    wanted: &[(PathBuf, &str)],
+    force: bool,
+    consequence: &str,
+) -> Result<Vec<String>, Failure> {
     if let Some((there, _)) = wanted.iter().find(|(path, _)| !force && path.exists()) {
         return Err(Failure::error(format!(
             "{} already exists; pass --force to replace it ({consequence})",
             there.display()
         )));
     }
-    let mut said = String::new();
+    let mut said = Vec::new();
     for (path, text) in wanted {
         let written = if force {
             files::replace(path, text)
@@ -179,7 +184,7 @@ fn write(wanted: &[(PathBuf, &str)], force: bool, consequence: &str) -> Result<S
         };
         written
             .map_err(|error| Failure::error(format!("cannot write {}: {error}", path.display())))?;
-        said += &format!("wrote {}\n", path.display());
+        said.push(format!("wrote {}", path.display()));
     }
     Ok(said)
 }

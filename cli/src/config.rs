@@ -1,7 +1,5 @@
 //! `funk config`: checks the settings of a node or a proxy, and shows the source of each.
 
-use std::fmt::Write as _;
-
 use clap::Args;
 use funk_config::Config;
 use serde_json::json;
@@ -68,18 +66,12 @@ pub(crate) fn run(arguments: ConfigArgs) -> Result<u8, Failure> {
         .map(|(name, ..)| name.len() + 2)
         .max()
         .unwrap_or_default();
-    let mut out = String::new();
-    for (name, value, origin) in rows {
-        let origin = origin.to_string();
-        // Writing to a string cannot fail.
-        let _ = match arguments.json {
-            true => writeln!(
-                out,
-                "{}",
-                json!({ "name": name, "value": value, "origin": origin })
-            ),
-            false => writeln!(out, "{name:<width$} {value:<32} {origin}"),
-        };
-    }
-    crate::write_out(&out)
+    crate::write_out(
+        rows.into_iter()
+            .map(|(name, value, origin)| match arguments.json {
+                true => json!({ "name": name, "value": value, "origin": origin.to_string() })
+                    .to_string(),
+                false => format!("{name:<width$} {value:<32} {origin}"),
+            }),
+    )
 }

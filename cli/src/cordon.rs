@@ -79,18 +79,18 @@ pub(crate) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result
     });
     let text = if arguments.json {
         let json = serde_json::json!({ "node": node, "cordon": cordon, "shards": owned });
-        format!("{json}\n")
+        json.to_string()
     } else {
         let owned = owned.map_or("an unknown number of".to_owned(), |owned| owned.to_string());
         match cordon {
             Some(Cordon::Cordoned) => {
-                format!("{node} is cordoned: it keeps its {owned} shards and gets no others.\n")
+                format!("{node} is cordoned: it keeps its {owned} shards and gets no others.")
             }
-            Some(Cordon::Drained) => format!("{node} is drained: it has {owned} shards.\n"),
-            None => format!("{node} may own shards again; it has {owned} shards.\n"),
+            Some(Cordon::Drained) => format!("{node} is drained: it has {owned} shards."),
+            None => format!("{node} may own shards again; it has {owned} shards."),
         }
     };
-    crate::write_out(&text)
+    crate::write_out([text])
 }
 
 fn explain(error: &CordonError) -> String {

@@ -1,6 +1,5 @@
 //! `funk inspect`: verifies a data directory and shows its contents.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -43,10 +42,10 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<u8, Failure> {
         entities,
     };
     let text = match arguments.json {
-        true => serde_json::to_string(&found).map_err(Failure::error)? + "\n",
+        true => vec![crate::output::json(&found)],
         false => table(&found.directory, found.entities.as_ref()),
     };
-    write_out(&text)
+    write_out(text)
 }
 
 #[derive(serde::Serialize)]
@@ -70,10 +69,10 @@ fn shown<T: std::fmt::Display>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn table(found: &Inspection, entities: Option<&StoredEntities>) -> String {
-    let mut text = String::new();
+fn table(found: &Inspection, entities: Option<&StoredEntities>) -> Vec<String> {
+    let mut text = Vec::new();
     let mut line = |name: &str, value: String| {
-        let _ = writeln!(text, "{name:<12} {value}");
+        text.push(format!("{name:<12} {value}"));
     };
     line(
         "node",
@@ -130,5 +129,6 @@ fn table(found: &Inspection, entities: Option<&StoredEntities>) -> String {
     for (name, bytes) in &found.files {
         line("file", format!("{name} ({bytes} bytes)"));
     }
-    text + "No damage found.\n"
+    text.push("No damage found.".to_owned());
+    text
 }

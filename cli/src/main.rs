@@ -33,7 +33,6 @@ mod stop;
 mod threads;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
@@ -43,7 +42,7 @@ use funk::Cordon;
 use funk::versions::VersionRange;
 
 use failure::{BAD_ARGUMENTS, Failure, finish};
-use output::errln;
+use output::{errln, write_on, write_out};
 
 /// Glibc's allocator keeps the peak of each thread, so a node with a busy store would take twice the memory that it uses.
 #[global_allocator]
@@ -206,23 +205,6 @@ fn main() -> ExitCode {
     status
 }
 
-/// Writes a command's final output to standard output.
-fn write_out(text: &str) -> Result<u8, Failure> {
-    write_on(text).map(|_| 0)
-}
-
-/// Writes to standard output. Returns whether it still has a reader.
-fn write_on(text: &str) -> Result<bool, Failure> {
-    let mut out = std::io::stdout().lock();
-    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    let written = match written {
-        // The reader has seen enough, as `head` does.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        written => written.map(|()| true),
-    };
-    written.map_err(|error| Failure::error(format!("cannot write to standard output: {error}")))
-}
-
 fn run_demo(arguments: &demo::DemoArgs, runtime: &tokio::runtime::Runtime) -> ExitCode {
     let options = match arguments.check(rand::random()) {
         Ok(options) => options,
@@ -264,11 +246,11 @@ fn report(options: &demo::Options, outcome: Result<demo::Outcome, demo::DemoErro
     };
     let is_right = outcome.wrong.is_empty();
     let text = match (options.json, is_right) {
-        (true, _) => outcome.json + "\n",
+        (true, _) => outcome.json,
         (false, true) => outcome.table + "\nAll checks passed.\n",
         (false, false) => outcome.table,
     };
-    let written = write_out(&text);
+    let written = write_out(text.lines());
     if is_right || written.is_err() {
         return finish("demo", written);
     }

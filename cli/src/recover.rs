@@ -72,7 +72,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
         RecoverError::Storage(error) => error.into(),
         error => Failure::error(error),
     })?;
-    write_out(&format!(
+    let text = format!(
         "Node {node} is the only member of the new cluster {cluster}, with all entries up to {last}.\n\
          {copy}\n\
          Start all nodes with --bootstrap-expect 0, in any order: this one with this directory, the others with empty ones.\n\
@@ -81,7 +81,8 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
         cluster = done.cluster_id,
         last = done.last,
         copy = describe_copy(&done),
-    ))
+    );
+    write_out(text.lines())
 }
 
 fn describe_copy(done: &Recovered) -> String {
@@ -115,7 +116,7 @@ fn confirm(found: &Inspection) -> Result<(), Failure> {
         found.membership.members.len(),
         found.node,
     );
-    crate::output::write_stderr(prompt.as_bytes());
+    crate::output::write_err(&prompt, "");
     let mut answer = String::new();
     let read = stdin.lock().read_line(&mut answer);
     match read {

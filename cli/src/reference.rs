@@ -41,7 +41,7 @@ pub(crate) fn completions(arguments: &CompletionsArgs) -> Result<u8, Failure> {
         "funk",
         &mut script,
     );
-    write_out(&String::from_utf8_lossy(&script))
+    write_out(String::from_utf8_lossy(&script).lines())
 }
 
 pub(crate) fn man(arguments: &ManArgs) -> Result<u8, Failure> {

@@ -1,21 +1,23 @@
 //! `funk status`: a node's own state, and its view of the other members.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::slice;
 
 use clap::Args;
 use funk::NodeStatus;
 use funk::status::MemberStatus;
-use funk::{MemberState, Orders, Role};
+use funk::{MemberState, NodeId, Orders, Role};
+use futures_util::future::join_all;
 
 use crate::arguments::{HostPort, host_port};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
+use crate::output::json;
 
 const EXAMPLES: &str = "\
 Examples:
   funk status --connect 127.0.0.1:7401
+  funk status --connect 127.0.0.1:7401 --json --all | jq '[.node, .warnings]'
   funk status --connect 127.0.0.1:7401 --json | jq '.members[] | [.node, .state, .shards]'
 
 The table lists the members as this node sees them. `kind` is what the node was started as, `role` what it does now: one leader,
@@ -24,6 +26,7 @@ it owns there.
 Remarks say why a member gets no shards: it is cordoned or drained, its services are not ready, or it joined and left
 too often. With --json the object also has counters of rare events.
 
+Warnings come from all running members. With --json or --ready only this node is asked, unless you add --all.
 As a readiness probe use --ready.
 
 Exit status: 0 the node responded; 1 it did not; 2 invalid arguments; 3 with --ready, the node does not serve.";
@@ -43,6 +46,9 @@ pub(crate) struct StatusArgs {
     /// Print one JSON object
     #[arg(long)]
     json: bool,
+    /// Also print the object of each other running member, one per line
+    #[arg(long, requires = "json")]
+    all: bool,
     /// Exit with status 3 if the node does not serve: it has not joined a cluster, knows no leader or has no lease
     #[arg(long)]
     ready: bool,
@@ -55,13 +61,21 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<u8, Failure> {
     let asked = client::status(&client, &addresses).await;
     client.close().await;
     let status = asked.map_err(|error| Failure::error(arguments.client.explain(&error)))?;
-    let text = if arguments.json {
-        let json = serde_json::to_string(&status);
-        json.expect("text and numbers always encode") + "\n"
-    } else {
-        table(&status)
+    let others = match arguments.all || !(arguments.json || arguments.ready) {
+        true => others(&arguments.client, &status).await,
+        false => Vec::new(),
     };
-    let written = crate::write_out(&text)?;
+    let line = |(node, asked): &Other| match asked {
+        Ok(other) => json(other),
+        Err(reason) => json(&serde_json::json!({"node": node, "error": reason})),
+    };
+    let written = crate::write_out(match arguments.json {
+        true => [json(&status)]
+            .into_iter()
+            .chain(others.iter().map(line))
+            .collect(),
+        false => table(&status, &others),
+    })?;
     if arguments.ready
         && let Err(why) = status.ready()
     {
@@ -73,14 +87,40 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<u8, Failure> {
     Ok(written)
 }
 
-fn table(status: &NodeStatus) -> String {
-    let mut out = String::new();
-    // Writing to a string cannot fail.
-    let _ = lines(&mut out, status);
-    out
+/// Another member's own status, or why it is unknown.
+type Other = (NodeId, Result<NodeStatus, String>);
+
+/// Asks the other running members, because only the owner of a key knows that its work fails.
+async fn others(arguments: &ClientArgs, status: &NodeStatus) -> Vec<Other> {
+    let is_other =
+        |member: &&MemberStatus| member.node != status.node && member.state == MemberState::Alive;
+    let members = Vec::from_iter(status.members.iter().filter(is_other));
+    if members.is_empty() {
+        return Vec::new();
+    }
+    // A new client, because one that was started for a loopback address reaches no other machine.
+    let started = arguments.start(&Vec::from_iter(
+        members.iter().map(|member| HostPort::Address(member.addr)),
+    ));
+    let ask = async |member: &MemberStatus| {
+        let asked = match &started {
+            Ok((client, _)) => client
+                .status(member.addr)
+                .await
+                .map_err(|error| error.to_string()),
+            Err(failure) => Err(failure.message.clone()),
+        };
+        (member.node.clone(), asked)
+    };
+    let others = join_all(members.into_iter().map(ask)).await;
+    if let Ok((client, _)) = started {
+        client.close().await;
+    }
+    others
 }
 
-fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
+fn table(status: &NodeStatus, others: &[Other]) -> Vec<String> {
+    let mut out = Vec::new();
     let id = status
         .cluster_id
         .map_or("none yet".to_owned(), |id| id.to_string());
@@ -88,32 +128,31 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         .leader
         .as_ref()
         .map_or("none known", |leader| leader.as_str());
-    writeln!(
-        out,
+    out.push(format!(
         "node      {} at {} (incarnation {})",
         status.node, status.addr, status.boot
-    )?;
-    writeln!(out, "cluster   {} (id {id})", status.cluster)?;
-    writeln!(out, "state     {}, {}", status.state, status.role)?;
-    writeln!(out, "leader    {leader}, term {}", status.term)?;
+    ));
+    out.push(format!("cluster   {} (id {id})", status.cluster));
+    out.push(format!("state     {}, {}", status.state, status.role));
+    out.push(format!("leader    {leader}, term {}", status.term));
     if let Some(tolerance) = fault_tolerance(status) {
-        writeln!(out, "voters    {tolerance}")?;
+        out.push(format!("voters    {tolerance}"));
     }
     match status.pending {
-        Some(pending) => writeln!(out, "map       {}, pending {pending}", status.map_index)?,
-        None => writeln!(out, "map       {}", status.map_index)?,
+        Some(pending) => out.push(format!("map       {}, pending {pending}", status.map_index)),
+        None => out.push(format!("map       {}", status.map_index)),
     }
-    writeln!(out, "shards    {}", status.shards)?;
-    writeln!(out, "lease     {} ms left", status.lease_left_ms)?;
+    out.push(format!("shards    {}", status.shards));
+    out.push(format!("lease     {} ms left", status.lease_left_ms));
     if let Some(failover) = &status.failover {
         let (lease, cause) = (failover.lease_ms, &failover.cause);
-        writeln!(out, "failover  about {lease} ms, because {cause}")?;
+        out.push(format!("failover  about {lease} ms, because {cause}"));
     }
     if let Some(waits_for) = &status.waits_for {
-        writeln!(out, "waits     {waits_for}")?;
+        out.push(format!("waits     {waits_for}"));
     }
     if let Some(orders) = orders(&status.orders) {
-        writeln!(out, "orders    {orders}")?;
+        out.push(format!("orders    {orders}"));
     }
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in status
@@ -129,13 +168,25 @@ fn lines(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         }
     }
     for (version, nodes) in versions {
-        writeln!(out, "version   {version:?} on {}", nodes.join(", "))?;
+        out.push(format!("version   {version:?} on {}", nodes.join(", ")));
     }
     for warning in &status.warnings {
-        writeln!(out, "warning   {warning}")?;
+        out.push(format!("warning   {warning}"));
     }
-    writeln!(out)?;
-    members(out, &status.members)
+    for (node, asked) in others {
+        match asked {
+            Ok(other) => out.extend(
+                other
+                    .warnings
+                    .iter()
+                    .map(|warning| format!("warning   on {node}: {warning}")),
+            ),
+            Err(reason) => out.push(format!("unknown   whether {node} has problems: {reason}")),
+        }
+    }
+    out.push(String::new());
+    out.extend(members(&status.members));
+    out
 }
 
 /// How many more voters can fail, and why none should be stopped.
@@ -160,12 +211,11 @@ fn orders(orders: &Orders) -> Option<String> {
 }
 
 /// A table of them.
-pub(crate) fn members(out: &mut String, members: &[MemberStatus]) -> std::fmt::Result {
-    writeln!(
-        out,
+pub(crate) fn members(members: &[MemberStatus]) -> Vec<String> {
+    let mut out = vec![format!(
         "{:<16} {:<10} {:<10} {:<10} {:>6} {:>7}  {:<21} {:<16} remarks",
         "member", "state", "kind", "role", "worker", "shards", "address", "incarnation"
-    )?;
+    )];
     for member in members {
         let worker = member
             .worker
@@ -182,9 +232,9 @@ pub(crate) fn members(out: &mut String, members: &[MemberStatus]) -> std::fmt::R
             member.boot.to_string(),
             remarks(member)
         );
-        writeln!(out, "{}", line.trim_end())?;
+        out.push(line.trim_end().to_owned());
     }
-    Ok(())
+    out
 }
 
 /// Why a member gets no shards.

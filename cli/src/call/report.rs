@@ -1,6 +1,5 @@
 //! The output of `funk call`: a line for each call, progress on a terminal, and a summary.
 
-use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -166,7 +165,7 @@ impl Report {
         }
         // Still under the lock, so that lines do not mix.
         if self.json {
-            return write_line(&record.json()).is_ok();
+            return write_line(&record.json());
         }
         match &record.outcome {
             Outcome::Ok {
@@ -178,8 +177,7 @@ impl Report {
                 "{} = {value}  (owner {owner}, epoch {epoch}, {:.1} ms)",
                 record.key,
                 record.latency().as_secs_f64() * 1e3
-            ))
-            .is_ok(),
+            )),
             _ => true,
         }
     }
@@ -220,7 +218,6 @@ impl Report {
                 "machine_stall_ms": stall,
             }})
             .to_string()
-                + "\n"
         } else if self.is_single {
             String::new()
         } else {
@@ -237,7 +234,7 @@ impl Report {
                 stall.unwrap_or_default(),
             )
         };
-        crate::write_out(&text)?;
+        crate::write_out(text.lines())?;
         Ok(match (counts.failed, counts.ambiguous) {
             (0, 0) => 0,
             (0, _) => AMBIGUOUS,
@@ -250,8 +247,7 @@ impl Report {
     }
 }
 
-fn write_line(line: &str) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    writeln!(out, "{line}")?;
-    out.flush()
+/// Returns whether it was written.
+fn write_line(line: &str) -> bool {
+    crate::write_on([line]).unwrap_or(false)
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use funk::{Client, NodeStatus};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::CommonArgs;
@@ -29,15 +30,14 @@ pub(super) struct DiagnosisArgs {
     common: CommonArgs,
 }
 
-pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<String, Failure> {
+pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<Vec<String>, Failure> {
     let asked = arguments.common.ask(async |client, addr| {
         let status = client.status(addr).await?;
-        let mut nodes = Vec::new();
-        for member in &status.members {
+        let nodes = status.members.iter().map(async |member| {
             let said = describe(client, member.addr).await;
-            nodes.push(json!({ "node": member.node, "addr": member.addr, "said": said }));
-        }
-        Ok(nodes)
+            json!({ "node": member.node, "addr": member.addr, "said": said })
+        });
+        Ok(join_all(nodes).await)
     });
     let nodes = asked.await?;
     let all = nodes.len();
@@ -52,7 +52,7 @@ pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<String, Failure> {
     let text =
         serde_json::to_string_pretty(&report).expect("text and numbers always encode") + "\n";
     if arguments.out.as_os_str() == "-" {
-        return Ok(text);
+        return Ok(text.lines().map(str::to_owned).collect());
     }
     std::fs::write(&arguments.out, text).map_err(|error| {
         let file = arguments.out.display();
@@ -60,10 +60,10 @@ pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<String, Failure> {
             "cannot write {file}: {error}; name another one with --out"
         ))
     })?;
-    Ok(format!(
-        "wrote {}: reports from {count} of {all} nodes\n",
+    Ok(vec![format!(
+        "wrote {}: reports from {count} of {all} nodes",
         arguments.out.display()
-    ))
+    )])
 }
 
 /// A node's status, history and events, or the error that prevented fetching them.

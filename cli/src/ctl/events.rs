@@ -92,9 +92,9 @@ async fn ask(arguments: &EventsArgs, after: u64) -> Result<Vec<PastEvent>, Failu
 fn show(events: &[PastEvent], arguments: &EventsArgs) -> Result<bool, Failure> {
     let line = |event: &PastEvent| match arguments.common.json {
         true => json(event),
-        false => format!("{}  {}\n", time_of_day(event.at_ms), event.text),
+        false => format!("{}  {}", time_of_day(event.at_ms), event.text),
     };
-    crate::write_on(&events.iter().map(line).collect::<String>())
+    crate::write_on(events.iter().map(line))
 }
 
 /// By the node's clock, in UTC.

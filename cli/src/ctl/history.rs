@@ -1,9 +1,8 @@
 //! `funk ctl history`: changes of the shard map, with their reasons and durations.
 
-use std::fmt::Write as _;
-
 use clap::Args;
 use funk::{MapChange, MemberState, ShardId};
+use futures_util::future::join_all;
 
 use super::{CommonArgs, age, direction, json, shards};
 use crate::failure::Failure;
@@ -33,15 +32,14 @@ pub(super) struct HistoryArgs {
     common: CommonArgs,
 }
 
-pub(super) async fn run(arguments: &HistoryArgs) -> Result<String, Failure> {
+pub(super) async fn run(arguments: &HistoryArgs) -> Result<Vec<String>, Failure> {
     let asked = arguments.common.ask(async |client, addr| {
         let mut history = client.history(addr).await?;
-        for member in client.status(addr).await?.members {
-            if member.addr != addr && member.state == MemberState::Alive {
-                // Each node knows only the duration of its own part. Older nodes do not report it.
-                let theirs = client.history(member.addr).await.unwrap_or_default();
-                add_phases(&mut history, &theirs);
-            }
+        let mut others = client.status(addr).await?.members;
+        others.retain(|member| member.addr != addr && member.state == MemberState::Alive);
+        // Each node knows only the duration of its own part. Older nodes do not report it.
+        for theirs in join_all(others.iter().map(|member| client.history(member.addr))).await {
+            add_phases(&mut history, &theirs.unwrap_or_default());
         }
         Ok(history)
     });
@@ -58,7 +56,7 @@ pub(super) async fn run(arguments: &HistoryArgs) -> Result<String, Failure> {
     let shown = history[first..].iter();
     Ok(match arguments.common.json {
         true => shown.map(json).collect(),
-        false => shown.map(text).collect(),
+        false => shown.flat_map(text).collect(),
     })
 }
 
@@ -70,7 +68,7 @@ fn add_phases(history: &mut [MapChange], theirs: &[MapChange]) {
     }
 }
 
-fn text(change: &MapChange) -> String {
+fn text(change: &MapChange) -> Vec<String> {
     let became = match (change.took_ms, change.superseded_by) {
         (Some(took), _) => format!("committed after {took} ms"),
         (None, Some(later)) => format!("replaced by {later} before it was committed"),
@@ -78,10 +76,10 @@ fn text(change: &MapChange) -> String {
     };
     let (age, map, reason) = (age(change), change.map, &change.reason);
     let moved = shards(change.moved);
-    let mut out = format!(
-        "{age:>12}  map {map}: {reason}\n{:14}{moved} moved, {became}\n",
-        ""
-    );
+    let mut out = vec![
+        format!("{age:>12}  map {map}: {reason}"),
+        format!("{:14}{moved} moved, {became}", ""),
+    ];
     let times = change.phases;
     let phases = [
         ("prepared", times.prepare_us),
@@ -94,18 +92,16 @@ fn text(change: &MapChange) -> String {
     let phases: Vec<String> = phases
         .map(|(phase, micros)| format!("{phase} in {} ms", micros.div_ceil(1_000)))
         .collect();
-    // Writing to a string cannot fail.
     if !phases.is_empty() {
-        let _ = writeln!(out, "{:14}{}", "", phases.join(", "));
+        out.push(format!("{:14}{}", "", phases.join(", ")));
     }
     for moved in &change.moves {
-        let _ = writeln!(
-            out,
+        out.push(format!(
             "{:14}{:<36} {:>7}",
             "",
             direction(moved),
             moved.shards.len()
-        );
+        ));
     }
     out
 }

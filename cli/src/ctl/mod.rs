@@ -12,12 +12,12 @@ use std::slice;
 
 use clap::{Args, Subcommand};
 use funk::{CallError, Client, Cordon, MapChange, NodeId, Order, ShardId, ShardMove};
-use serde::Serialize;
 
 use crate::arguments::{HostPort, host_port, node_name};
 use crate::client::ClientArgs;
 use crate::cordon::{self, CordonArgs};
 use crate::failure::Failure;
+use crate::output::json;
 
 /// Arguments of `funk ctl`.
 #[derive(Args, Clone, Debug)]
@@ -164,7 +164,7 @@ impl CordonTarget {
 }
 
 pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
-    let text = match arguments.command {
+    let lines = match arguments.command {
         Command::Nodes(common) => ownership::nodes(&common).await?,
         Command::Endpoints { filter, common } => ownership::endpoints(&common, &filter).await?,
         Command::Shards { node, common } => ownership::shards(&common, node.as_ref()).await?,
@@ -195,7 +195,7 @@ pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
         Command::Remove { node, common } => orders::give(&common, Order::Remove { node }).await?,
         Command::Admit { node, common } => orders::give(&common, Order::Admit { node }).await?,
     };
-    crate::write_out(&text)
+    crate::write_out(lines)
 }
 
 impl CommonArgs {
@@ -215,10 +215,6 @@ impl CommonArgs {
         client.close().await;
         asked.map_err(|error| Failure::error(self.client.explain(&error)))
     }
-}
-
-fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("text and numbers always encode") + "\n"
 }
 
 /// `n1 -> n2`.

@@ -24,7 +24,7 @@ A node that is removed while it runs exits with status 0. If its supervisor star
 
 Exit status: 0 it is done; 1 it is not, or no node responded; 2 invalid arguments.";
 
-pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<String, Failure> {
+pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<Vec<String>, Failure> {
     let (client, addresses) = common.client.start(slice::from_ref(&common.connect))?;
     let mut given = Err(OrderError::Unreachable("there is no address".to_owned()));
     for addr in &addresses {
@@ -44,28 +44,33 @@ pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<String, Fa
     client.close().await;
     given.map_err(Failure::error)?;
     // A removed node may no longer respond.
-    Ok(done(common.json, &order, status.as_ref(), owner.as_ref()))
+    Ok(vec![done(
+        common.json,
+        &order,
+        status.as_ref(),
+        owner.as_ref(),
+    )])
 }
 
 /// Lists the standing orders.
-pub(super) async fn list(common: &CommonArgs) -> Result<String, Failure> {
+pub(super) async fn list(common: &CommonArgs) -> Result<Vec<String>, Failure> {
     let asked = common.ask(async |client, addr| client.status(addr).await);
     let orders = asked.await?.orders;
     if common.json {
-        return Ok(json(&orders));
+        return Ok(vec![json(&orders)]);
     }
-    let frozen = orders.frozen.then(|| "shards are frozen\n".to_owned());
+    let frozen = orders.frozen.then(|| "shards are frozen".to_owned());
     let pins = orders
         .pins
         .iter()
-        .map(|(shard, node)| format!("shard {shard} is pinned to {node}\n"));
+        .map(|(shard, node)| format!("shard {shard} is pinned to {node}"));
     let admitted = orders
         .admitted
         .iter()
-        .map(|node| format!("{node} may join\n"));
-    let all: String = frozen.into_iter().chain(pins).chain(admitted).collect();
+        .map(|node| format!("{node} may join"));
+    let all: Vec<_> = frozen.into_iter().chain(pins).chain(admitted).collect();
     Ok(match all.is_empty() {
-        true => "no standing orders\n".to_owned(),
+        true => vec!["no standing orders".to_owned()],
         false => all,
     })
 }
@@ -117,6 +122,6 @@ fn done(
     };
     match as_json {
         true => json(&what),
-        false => text + "\n",
+        false => text,
     }
 }

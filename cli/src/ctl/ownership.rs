@@ -1,7 +1,5 @@
 //! `funk ctl nodes`, `endpoints`, `shards` and `shard`: membership and ownership.
 
-use std::fmt::Write as _;
-
 use clap::Args;
 use funk::key::shard_of;
 use funk::{MapChange, NodeId, ShardId};
@@ -34,7 +32,7 @@ pub(super) struct ShardArgs {
     common: CommonArgs,
 }
 
-pub(super) async fn nodes(common: &CommonArgs) -> Result<String, Failure> {
+pub(super) async fn nodes(common: &CommonArgs) -> Result<Vec<String>, Failure> {
     let asked = common.ask(async |client, addr| client.status(addr).await);
     let status = asked.await?;
     if common.json {
@@ -45,33 +43,34 @@ pub(super) async fn nodes(common: &CommonArgs) -> Result<String, Failure> {
         };
         return Ok(status.members.iter().map(line).collect());
     }
-    let mut out = String::new();
-    // Writing to a string cannot fail.
-    let _ = crate::status::members(&mut out, &status.members);
+    let mut out = crate::status::members(&status.members);
     if let Some(tolerance) = crate::status::fault_tolerance(&status) {
-        let _ = writeln!(out, "\nvoters: {tolerance}");
+        out.extend([String::new(), format!("voters: {tolerance}")]);
     }
     Ok(out)
 }
 
-pub(super) async fn endpoints(common: &CommonArgs, filter: &str) -> Result<String, Failure> {
+pub(super) async fn endpoints(common: &CommonArgs, filter: &str) -> Result<Vec<String>, Failure> {
     let asked = common.ask(async |client, addr| client.status(addr).await);
     let endpoints = asked.await?.endpoints;
     let wanted = endpoints.iter().filter(|(name, _)| name.contains(filter));
     let lines = wanted.flat_map(|(name, nodes)| {
         nodes.iter().map(move |(node, value)| match common.json {
             true => json(&json!({ "endpoint": name, "node": node, "value": value })),
-            false => format!("{name:<24} {:<16} {value}\n", node.as_str()),
+            false => format!("{name:<24} {:<16} {value}", node.as_str()),
         })
     });
-    let text: String = lines.collect();
+    let text: Vec<_> = lines.collect();
     Ok(match text.is_empty() && !common.json {
-        true => "no node offers such an endpoint\n".to_owned(),
+        true => vec!["no node offers such an endpoint".to_owned()],
         false => text,
     })
 }
 
-pub(super) async fn shards(common: &CommonArgs, node: Option<&NodeId>) -> Result<String, Failure> {
+pub(super) async fn shards(
+    common: &CommonArgs,
+    node: Option<&NodeId>,
+) -> Result<Vec<String>, Failure> {
     let asked = common.ask(async |client, addr| client.shard_map(addr).await);
     let map = asked.await?;
     if let Some(node) = node
@@ -88,25 +87,25 @@ pub(super) async fn shards(common: &CommonArgs, node: Option<&NodeId>) -> Result
             return Err(Failure::error(format!("there is no node {node}: {hint}")));
         }
     }
-    let mut out = String::new();
+    let mut out = Vec::new();
     for shard in (0..map.shards()).map(ShardId) {
         let owner = map.owner(shard).map(|owner| &owner.node);
         if node.is_some() && owner != node {
             continue;
         }
         let epoch = map.epoch(shard);
-        out += &match common.json {
+        out.push(match common.json {
             true => json(&json!({ "shard": shard, "owner": owner, "epoch": epoch })),
             false => {
                 let owner = owner.map_or("nobody", |owner| owner.as_str());
-                format!("{:>7}  {owner:<16} {epoch}\n", shard.0)
+                format!("{:>7}  {owner:<16} {epoch}", shard.0)
             }
-        };
+        });
     }
     Ok(out)
 }
 
-pub(super) async fn shard(arguments: &ShardArgs) -> Result<String, Failure> {
+pub(super) async fn shard(arguments: &ShardArgs) -> Result<Vec<String>, Failure> {
     let asked = arguments.common.ask(async |client, addr| {
         let map = client.shard_map(addr).await?;
         let status = client.status(addr).await?;
@@ -137,19 +136,19 @@ pub(super) async fn shard(arguments: &ShardArgs) -> Result<String, Failure> {
             Some((change, from)) => (from, Some(change.at_ms), Some(&change.reason)),
             None => (None, None, None),
         };
-        return Ok(json(&json!({
+        return Ok(vec![json(&json!({
             "shard": shard, "owner": owner, "addr": addr, "epoch": map.epoch(shard),
             "from": from, "since_ms": since_ms, "reason": reason,
-        })));
+        }))]);
     }
-    let mut out = format!("shard     {shard} of {}\n", map.shards());
+    let mut out = vec![format!("shard     {shard} of {}", map.shards())];
     let owner = owner.map_or("nobody", |owner| owner.as_str());
     let addr = addr.map(|addr| format!(" at {addr}")).unwrap_or_default();
-    let _ = writeln!(out, "owner     {owner}{addr}");
-    let _ = writeln!(out, "token     {}", map.epoch(shard));
+    out.push(format!("owner     {owner}{addr}"));
+    out.push(format!("token     {}", map.epoch(shard)));
     if let Some((change, from)) = came {
         let from = from.map_or("assigned".to_owned(), |from| format!("came from {from}"));
-        let _ = writeln!(out, "{from}, {}: {}", age(change), change.reason);
+        out.push(format!("{from}, {}: {}", age(change), change.reason));
     }
     Ok(out)
 }

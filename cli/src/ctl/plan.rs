@@ -1,7 +1,5 @@
 //! `funk ctl plan`: previews the moves that a change of nodes or capacities would cause.
 
-use std::fmt::Write as _;
-
 use clap::Args;
 use funk::{Cordon, NodeId, Plan, PlanError};
 
@@ -39,7 +37,7 @@ fn sized(text: &str) -> Result<(NodeId, u32), String> {
     Ok((node_name(node)?, capacity))
 }
 
-pub(super) async fn run(arguments: &PlanArgs) -> Result<String, Failure> {
+pub(super) async fn run(arguments: &PlanArgs) -> Result<Vec<String>, Failure> {
     let asked = arguments
         .common
         .ask(async |client, addr| Ok((client.shard_map(addr).await?, client.status(addr).await?)));
@@ -52,20 +50,24 @@ pub(super) async fn run(arguments: &PlanArgs) -> Result<String, Failure> {
     }
     let planned = change(&mut plan, arguments).map_err(Failure::error)?;
     if arguments.common.json {
-        return Ok(json(&planned));
+        return Ok(vec![json(&planned)]);
     }
     let moved = planned.moves.iter().map(|moved| moved.shards.len()).sum();
-    let mut out = format!("{} of {} would move\n", shards(moved), map.shards());
+    let mut out = vec![format!("{} of {} would move", shards(moved), map.shards())];
     if status.orders.frozen {
-        out += "shards are frozen: those that could stay move after `funk ctl thaw`\n";
+        out.push("shards are frozen: those that could stay move after `funk ctl thaw`".to_owned());
     }
-    // Writing to a string cannot fail.
     for moved in &planned.moves {
-        let _ = writeln!(out, "  {:<36} {:>7}", direction(moved), moved.shards.len());
+        out.push(format!(
+            "  {:<36} {:>7}",
+            direction(moved),
+            moved.shards.len()
+        ));
     }
-    let _ = writeln!(out, "\n{:<16} {:>7} {:>7}", "node", "now", "then");
+    out.push(String::new());
+    out.push(format!("{:<16} {:>7} {:>7}", "node", "now", "then"));
     for (node, (now, then)) in &planned.shards {
-        let _ = writeln!(out, "{:<16} {now:>7} {then:>7}", node.as_str());
+        out.push(format!("{:<16} {now:>7} {then:>7}", node.as_str()));
     }
     Ok(out)
 }

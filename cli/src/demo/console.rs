@@ -98,10 +98,10 @@ pub(crate) async fn run(options: &Options, host_port: &HostPort) -> Result<u8, F
         callers: callers.clone(),
         acts,
     };
-    crate::write_out(&format!(
-        "open http://{address}/console to see {} nodes and to kill some; Ctrl-C ends the demo\n",
+    crate::write_out([format!(
+        "open http://{address}/console to see {} nodes and to kill some; Ctrl-C ends the demo",
         options.nodes
-    ))?;
+    )])?;
     // In a task, so that the page and its buttons work while the cluster forms. The finished task keeps the load.
     let _load = tokio::spawn(start_load(options.clone(), callers));
     let routes = console(Arc::new(arena));

@@ -201,7 +201,7 @@ fn start_tests(script: &OsStr, url: &str, console: &str, json: bool) -> io::Resu
         .env("PYTHONUNBUFFERED", "1")
         .stdin(Stdio::null());
     if json {
-        command.stdout(io::stderr());
+        output::children::redirect(&mut command);
     }
     Process::spawn(command)
 }

@@ -24,7 +24,7 @@ use super::process::Process;
 use super::program::{PROGRAM_GRACE, Program};
 use super::report::log_prefix;
 use super::{POLL_INTERVAL, lock};
-use crate::output::errln;
+use crate::output::children::relay;
 
 /// Below the ports that systems give to clients, so that none is taken while its node is down.
 const PORTS: Range<u16> = 10_100..12_000;
@@ -208,7 +208,7 @@ impl Node {
             Ok(event) if event["at_ms"].is_number() => {}
             // The program is expected to be down.
             _ if line.contains("funk_proxy::health") && *state.borrow() != State::Running => {}
-            _ => errln!("{prefix} proxy: {line}"),
+            _ => relay(&format!("{prefix} proxy: {line}")),
         }
     }
 

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::POLL_INTERVAL;
 use super::process::Process;
 use crate::arguments::seconds;
+use crate::output::children::relay;
 use crate::output::errln;
 
 /// How long a program may take to exit after SIGTERM. Its proxy has left by then.
@@ -54,7 +55,7 @@ impl Program {
             .env("PYTHONUNBUFFERED", "1")
             .envs(variables)
             .stdin(Stdio::null());
-        Process::spawn_logged(command, move |line| errln!("{prefix} {line}")).map_err(|error| {
+        Process::spawn_logged(command, move |line| relay(&format!("{prefix} {line}"))).map_err(|error| {
             format!(
                 "cannot run `{}`: {error}. Check its name and PATH; for shell syntax, use `-- sh -c '...'`",
                 program.display()

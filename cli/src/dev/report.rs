@@ -1,8 +1,8 @@
 //! What `funk dev` prints on standard output, as text or JSON, and the timeline of faults.
 
 use std::collections::VecDeque;
-use std::io::{self, IsTerminal};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::io;
+use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
 use serde::Serialize;
@@ -16,7 +16,7 @@ const MAX_ENTRIES: usize = 1_000;
 
 /// What precedes each line of a node's log.
 pub(super) fn log_prefix(number: u8) -> String {
-    match io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
+    match output::children::shows_colours() {
         // Green to cyan: red would look like an error.
         true => format!("\x1b[{}mn{number} |\x1b[0m", 32 + number % 5),
         false => format!("n{number} |"),
@@ -52,7 +52,7 @@ pub(super) struct History {
 
 pub(super) struct Report {
     json: bool,
-    stdout: Arc<Queue>,
+    stdout: Queue,
     /// That of `--chaos`.
     pub(super) seed: Option<u64>,
     ready_at: OnceLock<Instant>,
@@ -61,9 +61,9 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(json: bool, seed: Option<u64>) -> io::Result<Self> {
-        let stdout = output::queue_stdout(move |count| match json {
-            true => format!("{}\n", json!({"event": "missed", "count": count})),
-            false => format!("funk dev: {count} events were missed\n"),
+        let stdout = Queue::start(move |count| match json {
+            true => json!({"event": "missed", "count": count}).to_string(),
+            false => format!("funk dev: {count} events were missed"),
         })?;
         Ok(Self {
             json,
@@ -76,11 +76,11 @@ impl Report {
 
     fn print(&self, event: &str, mut fields: Value, text: &str) {
         fields["event"] = event.into();
-        let line = match self.json {
-            true => format!("{fields}\n"),
-            false => format!("funk dev: {text}\n"),
+        let text = match self.json {
+            true => fields.to_string(),
+            false => format!("funk dev: {text}"),
         };
-        self.stdout.push(line.into());
+        self.stdout.push(text.lines());
     }
 
     pub(super) fn ready(&self, url: &str, console: &str) {

@@ -58,7 +58,7 @@ pub(crate) async fn run(arguments: RoutesArgs) -> Result<u8, Failure> {
         (Some(file), _) => check(file, &text),
         (None, Some(file)) => std::fs::write(file, text)
             .map_err(|error| format!("cannot write {}: {error}", file.display())),
-        (None, None) => return write_out(&text),
+        (None, None) => return write_out(text.lines()),
     };
     done.map(|()| 0).map_err(Failure::error)
 }

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ids::{ClusterName, Instance};
@@ -11,7 +10,7 @@ use funk::runtime::Environment;
 use funk::{Event, Notice};
 use serde_json::{Map, Value, json};
 
-use crate::output::{self, Queue};
+use crate::output::Queue;
 
 /// How a node ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,12 +24,12 @@ pub(super) enum End {
 /// Writes to standard output, without ever waiting for it.
 pub(crate) struct Printer {
     json: bool,
-    queue: Arc<Queue>,
+    queue: Queue,
 }
 
 impl Printer {
     pub(super) fn new(json: bool) -> io::Result<Self> {
-        let queue = output::queue_stdout(move |count| notice_line(json, &Notice::Missed(count)))?;
+        let queue = Queue::start(move |count| notice_line(json, &Notice::Missed(count)))?;
         Ok(Self { json, queue })
     }
 
@@ -98,11 +97,11 @@ impl Printer {
     }
 
     pub(super) fn notice(&self, notice: &Notice) {
-        self.queue.push(notice_line(self.json, notice).into());
+        self.queue.push([notice_line(self.json, notice)]);
     }
 
     fn write(&self, event: &str, fields: Value, text: impl FnOnce() -> String) {
-        self.queue.push(line(self.json, event, fields, text).into());
+        self.queue.push([line(self.json, event, fields, text)]);
     }
 }
 
@@ -116,7 +115,7 @@ fn notice_line(json: bool, notice: &Notice) -> String {
 
 fn line(json: bool, event: &str, fields: Value, text: impl FnOnce() -> String) -> String {
     if !json {
-        return text() + "\n";
+        return text();
     }
     let at_ms = Environment::current().monotonic().as_millis() as u64;
     let mut object = Map::new();
@@ -125,7 +124,7 @@ fn line(json: bool, event: &str, fields: Value, text: impl FnOnce() -> String) -
     if let Value::Object(fields) = fields {
         object.extend(fields);
     }
-    Value::Object(object).to_string() + "\n"
+    Value::Object(object).to_string()
 }
 
 /// The event's name and what belongs to it.

@@ -13,38 +13,39 @@ use crate::output::errln;
 /// How often the progress is printed if standard error is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-fn text(report: &Report) -> String {
-    let mut text = String::new();
+fn text(report: &Report) -> Vec<String> {
+    let mut text = Vec::new();
     for node in &report.nodes {
-        text += &match &node.error {
-            Some(error) => format!("{}: not compacted: {error}\n", node.node),
+        text.push(match &node.error {
+            Some(error) => format!("{}: not compacted: {error}", node.node),
             None => format!(
-                "{}: compacted; its entities took {}, and now take {}\n",
+                "{}: compacted; its entities took {}, and now take {}",
                 node.node,
                 HumanBytes(node.bytes_before),
                 HumanBytes(node.bytes_after)
             ),
-        };
+        });
     }
-    text += match report.remaining.is_empty() {
-        true => "no deleted entity has receipts or waiting messages\n",
+    let remains = match report.remaining.is_empty() {
+        true => "no deleted entity has receipts or waiting messages",
         false => {
-            "not erased; let the receipts expire, `funk state discard` the messages, and compact again:\n"
+            "not erased; let the receipts expire, `funk state discard` the messages, and compact again:"
         }
     };
+    text.push(remains.to_owned());
     for key in &report.remaining {
-        text += &format!(
-            "  {}: {} of receipts, {} of messages\n",
+        text.push(format!(
+            "  {}: {} of receipts, {} of messages",
             super::kind_and_key(&key.entity),
             HumanBytes(key.space.receipt_bytes),
             HumanBytes(key.space.message_bytes)
-        );
+        ));
     }
     if report.other_message_bytes > 0 {
-        text += &format!(
-            "{} of messages wait for other entities, and may come from deleted ones; see `funk state messages --waiting`\n",
+        text.push(format!(
+            "{} of messages wait for other entities, and may come from deleted ones; see `funk state messages --waiting`",
             HumanBytes(report.other_message_bytes)
-        );
+        ));
     }
     text
 }
@@ -65,8 +66,8 @@ pub(super) async fn run(entities: &EntityClient, json: bool) -> Result<u8, Failu
     };
     bar.finish_and_clear();
     let report = report.map_err(Failure::error)?;
-    crate::write_out(&match json {
-        true => format!("{}\n", serde_json::json!(report)),
+    crate::write_out(match json {
+        true => vec![serde_json::json!(report).to_string()],
         false => text(&report),
     })?;
     match report.nodes.iter().any(|node| node.error.is_some()) {

@@ -18,7 +18,7 @@ pub(super) fn timer(timer: &FailingTimer) -> String {
         kind_and_key(&timer.entity),
         timer.timer,
         timer.failures,
-        error.escape_debug()
+        error
     )
 }
 
@@ -43,7 +43,7 @@ pub(super) fn job(job: &JobStatus) -> String {
         return text;
     }
     let error = job.last_error.as_deref().unwrap_or(UNKNOWN_ERROR);
-    let (failures, error) = (job.failures, error.escape_debug());
+    let failures = job.failures;
     format!("{text}, and has failed {failures} times: {error}")
 }
 
@@ -57,7 +57,7 @@ pub(super) fn message(message: &FailingMessage) -> String {
     format!(
         "{} {position} (first of {waiting}) has failed {failures} times: {}",
         kind_and_key(&message.entity),
-        message.last_error.escape_debug()
+        message.last_error
     )
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn print<T: serde::Serialize>(
             } else {
                 describe(&found)
             };
-            if !crate::write_on(&(line + "\n"))? {
+            if !crate::write_on([line])? {
                 return Ok(0);
             }
         }
@@ -95,7 +95,7 @@ pub(super) async fn print<T: serde::Serialize>(
 /// The result of `retry --job` or `cancel`.
 pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
     match was_found.map_err(Failure::error)? {
-        true => crate::write_out(text),
+        true => crate::write_out([text]),
         false => Err(Failure::error(
             "the entity has no such job; see `funk state jobs`",
         )),
@@ -105,7 +105,7 @@ pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result
 /// The result of `retry` or `discard`.
 pub(super) fn repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
     match was_found.map_err(Failure::error)? {
-        true => crate::write_out(text),
+        true => crate::write_out([text]),
         false => Err(Failure::error(
             "the inbox begins with no such message; see `funk state messages`",
         )),

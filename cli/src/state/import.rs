@@ -33,7 +33,7 @@ pub(super) async fn run(
     }
     if json {
         let line = serde_json::to_string(&summary).map_err(Failure::error)?;
-        return crate::write_out(&(line + "\n"));
+        return crate::write_out([line]);
     }
     let mut text = format!("{} entities imported", summary.entities);
     if options.allow_delete {

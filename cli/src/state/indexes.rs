@@ -101,13 +101,11 @@ impl FindArgs {
             if let Some(value) = value {
                 add_field(&mut line, "value", value);
             }
-            return format!("{line}\n");
+            return line.to_string();
         }
         match str::from_utf8(&found.key) {
-            // Keys are users' text, and must not control the terminal.
-            Ok(key) if key.contains(char::is_control) => format!("{}\n", key.escape_debug()),
-            Ok(key) => format!("{key}\n"),
-            Err(_) => format!("0x{}\n", hex(&found.key)),
+            Ok(key) => key.to_owned(),
+            Err(_) => format!("0x{}", hex(&found.key)),
         }
     }
 
@@ -129,7 +127,7 @@ impl FindArgs {
                 .query(entities)?
                 .count(self.limit.unwrap_or(MAX_COUNT))
                 .await;
-            return crate::write_out(&format!("{}\n", count.map_err(Failure::error)?));
+            return crate::write_out([count.map_err(Failure::error)?.to_string()]);
         }
         let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
         while left > 0 {
@@ -144,7 +142,7 @@ impl FindArgs {
                 false => query.await.map(|page| self.lines(page, |()| None)),
             };
             let (lines, next) = page.map_err(Failure::error)?;
-            if !crate::write_on(&lines.concat())? || next.is_none() {
+            if !crate::write_on(&lines)? || next.is_none() {
                 break;
             }
             (left, cursor) = (left.saturating_sub(lines.len()), next);
@@ -154,7 +152,7 @@ impl FindArgs {
 }
 
 fn describe(index: &IndexStatus, shards: u32) -> String {
-    let kind = index.kind.escape_debug();
+    let kind = &index.kind;
     let mut text = match (&index.name, index.version) {
         (None, _) => format!("the listing of {kind}"),
         (Some(name), None) => format!("{kind} {name:?}, not declared,"),
@@ -174,21 +172,17 @@ fn describe(index: &IndexStatus, shards: u32) -> String {
         text += &format!("; at least {} entities wait for their terms", index.stale);
     }
     if let Some(error) = &index.last_error {
-        text += &format!("; last error: {}", error.escape_debug());
+        text += &format!("; last error: {error}");
     }
     text
 }
 
 pub(super) async fn print(entities: &EntityClient, shards: u32, json: bool) -> Result<u8, Failure> {
-    let mut text = String::new();
-    for index in entities.indexes().await.map_err(Failure::error)? {
-        text += &match json {
-            true => serde_json::to_string(&index).map_err(Failure::error)?,
-            false => describe(&index, shards),
-        };
-        text.push('\n');
-    }
-    crate::write_out(&text)
+    let indexes = entities.indexes().await.map_err(Failure::error)?;
+    crate::write_out(indexes.iter().map(|index| match json {
+        true => crate::output::json(index),
+        false => describe(index, shards),
+    }))
 }
 
 pub(super) async fn print_skipped(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
@@ -204,15 +198,15 @@ pub(super) async fn print_skipped(entities: &EntityClient, json: bool) -> Result
                 let mut line = json!({"kind": kind, "index": name, "reason": entity.reason});
                 add_field(&mut line, "key", &entity.key);
                 let text = match json {
-                    true => format!("{line}\n"),
+                    true => line.to_string(),
                     false => format!(
-                        "{} {:?} is not in {name:?}: {}\n",
-                        kind.escape_debug(),
+                        "{} {:?} is not in {name:?}: {}",
+                        kind,
                         String::from_utf8_lossy(&entity.key),
-                        entity.reason.escape_debug()
+                        entity.reason
                     ),
                 };
-                if !crate::write_on(&text)? {
+                if !crate::write_on([text])? {
                     return Ok(0);
                 }
             }
@@ -233,9 +227,9 @@ pub(super) async fn remove(
         .await
         .map_err(Failure::error)?
     {
-        true => crate::write_out(
-            "its rows are being deleted; `funk state indexes` shows the progress\n",
-        ),
+        true => crate::write_out([
+            "its rows are being deleted; `funk state indexes` shows the progress",
+        ]),
         false => Err(Failure::error(
             "there is no such index; see `funk state indexes`",
         )),

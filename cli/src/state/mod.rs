@@ -484,7 +484,7 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             ..
         } => failing::job_repaired(
             entities.retry_job(kind, key.clone(), job).await,
-            "the job is retried now\n",
+            "the job is retried now",
         ),
         Command::Cancel {
             kind,
@@ -496,15 +496,15 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             entities
                 .abort_job(kind, key.clone(), job, "an operator has cancelled the job")
                 .await,
-            "the job was cancelled, and the handler of its failure runs; see `funk state jobs`\n",
+            "the job was cancelled, and the handler of its failure runs; see `funk state jobs`",
         ),
         Command::Cancel { kind, key, job, .. } => failing::job_repaired(
             entities.cancel_job(kind, key.clone(), job).await,
-            "the job was cancelled\n",
+            "the job was cancelled",
         ),
         Command::Retry { kind, key, .. } => failing::repaired(
             entities.retry_message(kind, key.clone()).await,
-            "the message is retried now\n",
+            "the message is retried now",
         ),
         Command::Discard {
             kind,
@@ -513,14 +513,14 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             ..
         } => failing::repaired(
             entities.discard_message(kind, key.clone(), *position).await,
-            "the message was discarded\n",
+            "the message was discarded",
         ),
         Command::Discard { kind, key, .. } => {
             match entities.discard_messages(kind, key.clone()).await {
                 Ok(0) => Err(Failure::error(
                     "no message waits for this entity; see `funk state messages --waiting`",
                 )),
-                Ok(count) => crate::write_out(&format!("{count} messages were discarded\n")),
+                Ok(count) => crate::write_out([format!("{count} messages were discarded")]),
                 Err(error) => Err(Failure::error(error)),
             }
         }
@@ -535,12 +535,12 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
         } => backup::restore(entities, file, *replace, *json).await,
         Command::Suspend(_) => done(
             entities.suspend().await,
-            "all changes are suspended until `funk state resume` or a restore\n",
+            "all changes are suspended until `funk state resume` or a restore",
         ),
-        Command::Resume(_) => done(entities.resume().await, "changes are accepted\n"),
+        Command::Resume(_) => done(entities.resume().await, "changes are accepted"),
         Command::UseStore(_) => done(
             entities.use_store().await,
-            "the cluster now uses the store that its nodes were started with\n",
+            "the cluster now uses the store that its nodes were started with",
         ),
     }
 }
@@ -554,7 +554,7 @@ async fn print_lines(
 ) -> Result<u8, Failure> {
     let mut lines = pin!(lines);
     while let Some(next) = lines.next().await
-        && crate::write_on(&(line(&next.map_err(Failure::error)?) + "\n"))?
+        && crate::write_on([line(&next.map_err(Failure::error)?)])?
     {}
     Ok(0)
 }
@@ -562,10 +562,10 @@ async fn print_lines(
 fn done(result: Result<(), funk_state::Error>, text: &str) -> Result<u8, Failure> {
     result
         .map_err(Failure::error)
-        .and_then(|()| crate::write_out(text))
+        .and_then(|()| crate::write_out([text]))
 }
 
-/// Keys are users' text, and must not control the terminal.
+/// Backslashes and invisible characters are escaped too, so that different keys look different.
 fn kind_and_key(entity: &Exported) -> String {
     match (&entity.key, &entity.key_hex) {
         (Some(key), _) => format!("{} {}", entity.kind, key.escape_debug()),
@@ -605,7 +605,7 @@ async fn print_all(
             is_empty = false;
             let mut rows = entity.part.iter().flat_map(|part| &part.rows);
             unreadable += u64::from(entity.error.is_some() || rows.any(|row| row.error.is_some()));
-            if !crate::write_on(&(line(&entity) + "\n"))? {
+            if !crate::write_on([line(&entity)])? {
                 break;
             }
         }

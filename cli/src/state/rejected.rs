@@ -20,10 +20,10 @@ pub(super) async fn print(
                 "{} {} was rejected: {}",
                 kind_and_key(&message.entity),
                 message.id,
-                message.reason.escape_debug()
+                message.reason
             ),
         };
-        if !crate::write_on(&(line + "\n"))? {
+        if !crate::write_on([line])? {
             break;
         }
     }
@@ -70,8 +70,8 @@ pub(super) async fn take(
         1 => "the message was".to_owned(),
         _ => format!("{count} messages were"),
     };
-    crate::write_out(&match action {
-        Action::Resend => format!("{subject} sent again\n"),
-        Action::Discard => format!("{subject} discarded\n"),
-    })
+    crate::write_out([match action {
+        Action::Resend => format!("{subject} sent again"),
+        Action::Discard => format!("{subject} discarded"),
+    }])
 }

@@ -45,10 +45,10 @@ impl Report {
         self.largest.truncate(top);
     }
 
-    fn text(&self) -> String {
+    fn text(&self) -> Vec<String> {
         let row = |cells: [String; 5], name: &str| {
             let cells = cells.map(|cell| format!("{cell:>11}  "));
-            format!("{}{name}\n", cells.concat())
+            format!("{}{name}", cells.concat())
         };
         let heading = |name| {
             let cells = ["TOTAL", "STATES", "ROWS", "MESSAGES", "RECEIPTS"];
@@ -65,22 +65,26 @@ impl Report {
             row(cells.map(|bytes| HumanBytes(bytes).to_string()), name)
         };
         let sum = |name: &str, sum: &Sum| sizes(&sum.space, &format!("{name} ({} keys)", sum.keys));
-        let mut text = heading("KIND");
+        let mut text = vec![heading("KIND")];
         text.extend(self.kinds.iter().map(|(name, kind)| sum(name, kind)));
-        text += &sum("all kinds", &self.total);
+        text.push(sum("all kinds", &self.total));
         if !self.largest.is_empty() {
-            text += &format!("\n{}", heading("LARGEST KEYS"));
+            text.extend([String::new(), heading("LARGEST KEYS")]);
         }
         for key in &self.largest {
-            text += &sizes(&key.space, &super::kind_and_key(&key.entity));
+            text.push(sizes(&key.space, &super::kind_and_key(&key.entity)));
         }
         if self.index_bytes > 0 {
             let indexes = HumanBytes(self.index_bytes);
-            text += &format!("\n{indexes} of listings and indexes; see `funk state indexes`\n");
+            text.push(String::new());
+            text.push(format!(
+                "{indexes} of listings and indexes; see `funk state indexes`"
+            ));
         }
         if self.deleted_bytes > 0 {
             let deleted = HumanBytes(self.deleted_bytes);
-            text += &format!("\n{deleted} of deleted rows are still being removed\n");
+            text.push(String::new());
+            text.push(format!("{deleted} of deleted rows are still being removed"));
         }
         text
     }
@@ -102,8 +106,8 @@ pub(super) async fn print(
         bar.inc(1);
     }
     bar.finish_and_clear();
-    crate::write_out(&match json {
-        true => serde_json::to_string(&report).map_err(Failure::error)? + "\n",
+    crate::write_out(match json {
+        true => vec![crate::output::json(&report)],
         false => report.text(),
     })
 }

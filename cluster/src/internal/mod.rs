@@ -1,5 +1,6 @@
 //! What a node's process needs, shared with the program `funk`. This is not public API: it may change in any release.
 
+pub mod escape;
 pub mod failure;
 #[cfg(feature = "metrics")]
 mod metrics;

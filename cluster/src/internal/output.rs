@@ -41,6 +41,7 @@ pub fn start_log(default_filter: &str) {
         .unwrap_or_else(|_| EnvFilter::new(default_filter));
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
+        .fmt_fields(super::escape::EscapedFields)
         .with_writer(|| Log)
         .with_ansi(io::stderr().is_terminal())
         .try_init();

@@ -57,7 +57,7 @@ fn failure(name: &str, error: BackupError) -> Failure {
 
 fn describe(summary: &Summary, verb: &str, json: bool) -> String {
     if json {
-        return format!("{}\n", serde_json::json!(summary));
+        return serde_json::json!(summary).to_string();
     }
     let Summary {
         cluster,
@@ -78,7 +78,7 @@ fn describe(summary: &Summary, verb: &str, json: bool) -> String {
         },
     );
     format!(
-        "{verb} {entities} entities ({records} records, {bytes}), as the {state} cluster {cluster:?} had them {age} ago\n"
+        "{verb} {entities} entities ({records} records, {bytes}), as the {state} cluster {cluster:?} had them {age} ago"
     )
 }
 
@@ -93,18 +93,18 @@ fn check_regular(path: &Path) -> Result<(), Failure> {
     }
 }
 
-fn check_redirected(stream: &impl IsTerminal, name: &str) -> Result<(), Failure> {
-    match stream.is_terminal() {
-        true => Err(Failure::bad_arguments(format!(
-            "{name} is a terminal, which cannot carry a backup; redirect it, and pass no -t to kubectl or docker"
-        ))),
+fn check_redirected() -> Result<(), Failure> {
+    match io::stdin().is_terminal() {
+        true => Err(Failure::bad_arguments(
+            "standard input is a terminal, which cannot carry a backup; redirect it, and pass no -t to kubectl or docker",
+        )),
         false => Ok(()),
     }
 }
 
 pub(super) fn verify(path: &Path, json: bool) -> Result<u8, Failure> {
     let verified = if is_standard(path) {
-        check_redirected(&io::stdin(), "standard input")?;
+        check_redirected()?;
         backup::verify(with_progress(io::stdin(), None))
     } else {
         File::open(path)
@@ -112,7 +112,7 @@ pub(super) fn verify(path: &Path, json: bool) -> Result<u8, Failure> {
             .and_then(|file| backup::verify(with_progress(&file, Some(file.metadata()?.len()))))
     };
     let summary = verified.map_err(|error| failure(&source(path), error))?;
-    crate::write_out(&describe(&summary, "verified", json))
+    crate::write_out([describe(&summary, "verified", json)])
 }
 
 /// Writes a backup into `output`. If the cluster interrupts it, begins again as long as the output allows that.
@@ -162,20 +162,19 @@ pub(super) async fn write(entities: &EntityClient, path: &Path, json: bool) -> R
         written = written => written.map_err(|error| failure(&path.display().to_string(), error)),
     }?;
     files::remove_abandoned(&target);
-    crate::write_out(&describe(&summary, "backed up", json))
+    crate::write_out([describe(&summary, "backed up", json)])
 }
 
 /// Uses no disk. Output cannot be taken back, so an interruption after its start is a failure.
 async fn write_to_stdout(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
-    check_redirected(&io::stdout(), "standard output")?;
-    let summary = fill(entities, Pipe::new(io::stdout())).await;
+    let summary = fill(entities, Pipe::new(crate::output::binary_stdout()?)).await;
     let summary = summary.map_err(|error| match error {
         BackupError::Io(error) => {
             Failure::error(format!("cannot write to standard output: {error}"))
         }
         error => Failure::error(format!("{error}. The output is no complete backup")),
     })?;
-    errln!("{}", describe(&summary, "backed up", json).trim_end());
+    errln!("{}", describe(&summary, "backed up", json));
     Ok(0)
 }
 
@@ -186,7 +185,7 @@ pub(super) async fn restore(
     json: bool,
 ) -> Result<u8, Failure> {
     match is_standard(path) {
-        true => check_redirected(&io::stdin(), "standard input")?,
+        true => check_redirected()?,
         false => check_regular(path)?,
     }
     let file = input::open(path).map_err(|error| failure(&source(path), error.into()))?;
@@ -203,6 +202,6 @@ pub(super) async fn restore(
             )))
         }
         Err(error) => Err(failure(&source(path), error)),
-        Ok(summary) => crate::write_out(&describe(&summary, "restored", json)),
+        Ok(summary) => crate::write_out([describe(&summary, "restored", json)]),
     }
 }
