@@ -102,6 +102,7 @@ spec:
             - --data-dir=/data/node
             # For --state=log, in MiB. Raise it together with the volume below.
             - --state-limit=3072
+            # For kubernetes-archive.yaml, add --feed=1024. With --state=log, also add 2Gi to the volume.
             - --tls=/certificates
             # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
             # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.

@@ -26,7 +26,7 @@ jobs:
         with:
           node-version: 20
       - run: apt-get update --quiet && apt-get install --yes --quiet --no-install-recommends python3-venv
-      - run: cargo build --locked --profile dist --package funk-cli
+      - run: cargo build --locked --profile dist --package funk-cli --features s3
       - run: target/dist/funk demo --seconds 15
       - run: .ci/archive "$GITHUB_REF_NAME" target/dist/funk archives
       - name: Build and try the npm packages

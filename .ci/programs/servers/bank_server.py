@@ -1,6 +1,7 @@
 """Accounts behind `funk proxy --state`. A timer delivers each transfer, so a backup must keep values, timers and receipts consistent.
 
 POST /accounts/A/pay/B debits A by 1. PROXIES names the ports through which its timer credits B.
+POST /accounts/A/send/B credits B by a message instead.
 """
 
 import json
@@ -35,6 +36,12 @@ class Bank(BaseHTTPRequestHandler):
         match self.path.split("/")[3:]:
             case _ if timer:
                 account["delivered"] += 1
+            case _ if self.path == "/inbox":
+                account["balance"] += int(self.rfile.read(int(self.headers["content-length"])))
+            case ["send", receiver]:
+                account["balance"] -= 1
+                account["paid"] += 1
+                call("POST", f"{state}/send?key={receiver}{random.choice(['', '&after=0.5'])}", b"1")
             case ["credit"]:
                 account["balance"] += 1
             case ["pay", receiver]:

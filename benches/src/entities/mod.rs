@@ -1,5 +1,6 @@
 //! What entities cost, beside a transaction in PostgreSQL and beside a plain call.
 
+mod archive;
 mod counts;
 mod indexes;
 mod keyed;
@@ -175,6 +176,9 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     let postgres = start_postgres()?;
     if bench.wants("increments of 1,000 keys, of one key in the log, in PostgreSQL, transactions on 64 connections, 8") {
         increments(bench, &postgres).await?;
+    }
+    if bench.wants("increments in the log, in PostgreSQL, with the feed and an archiver") {
+        archive::run(bench).await?;
     }
     reads(bench, &postgres.dir.join("reads")).await
 }

@@ -16,6 +16,7 @@ use crate::proxy::settings::{GivenFlags, Settings};
 
 pub(super) const MAX_NODES: u8 = 9;
 const HTTP: &str = "127.0.0.1:8080";
+const FEED_MIB: &str = "16";
 const DATA_DIR: &str = ".funk-dev";
 /// Warnings about the program and its state, but not about the nodes that are killed on purpose.
 const PROXY_LOG: &str = "error,openraft=off,funk_proxy=warn,funk_state=warn";
@@ -134,6 +135,12 @@ impl Shared {
             .get("one-at-a-time")
             .is_none_or(|(values, _)| values[0] != "true");
         let state = has_state.then_some(("state", "log"));
+        // For the console's history. A database is the user's, and gets no further tables unasked.
+        let is_log = own.get("state").is_none_or(|(store, _)| store[0] == "log");
+        if has_state && is_log {
+            let feed = (vec![FEED_MIB.into()], Origin::Given);
+            own.entry("feed").or_insert(feed);
+        }
         // It belongs to the --upstream of the deployment.
         own.remove("upstream-ca");
         // Each node gets its own --http, --upstream and routes, but the check requires them.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use clap::Args;
 use funk::Client;
+use funk_state::EntityClient;
 
 use crate::arguments::{HostPort, host_port};
 use crate::client::ClientArgs;
@@ -20,8 +21,22 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Connects, and gives `work` the number of shards too.
+    pub(super) async fn run(
+        &self,
+        work: impl AsyncFnOnce(&EntityClient, u32) -> Result<u8, Failure>,
+    ) -> Result<u8, Failure> {
+        let (client, addresses) = self.start()?;
+        let result = match self.shards(&client, &addresses).await {
+            Ok(shards) => work(&client.clone().into(), shards).await,
+            Err(failure) => Err(failure),
+        };
+        client.close().await;
+        result
+    }
+
     /// Starts the client. The name of a pod that restarts has no address, so one name that resolves is enough.
-    pub(super) fn start(&self) -> Result<(Client, Vec<SocketAddr>), Failure> {
+    fn start(&self) -> Result<(Client, Vec<SocketAddr>), Failure> {
         let (mut known, mut errors) = (Vec::new(), Vec::new());
         for host_port in &self.connect {
             match host_port.addresses("--connect") {
@@ -39,11 +54,7 @@ impl Connection {
     }
 
     /// The number of shards, from the first node that has joined the cluster.
-    pub(super) async fn shards(
-        &self,
-        client: &Client,
-        addresses: &[SocketAddr],
-    ) -> Result<u32, Failure> {
+    async fn shards(&self, client: &Client, addresses: &[SocketAddr]) -> Result<u32, Failure> {
         let mut reason = String::new();
         for address in addresses {
             reason = match client.status(*address).await {

@@ -1,13 +1,12 @@
 //! The input of an import or a restore. Both check all of it before they change anything, so they read it more than once.
 
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, Write};
+use std::io::{self, Cursor, Read, Seek};
 use std::path::Path;
 
-use funk::runtime::Environment;
-use funk::wal::disk::Disk;
-use funk::wal::files::{Files, STEP_BYTES};
 use indicatif::ProgressFinish;
+
+use super::temporary::Temporary;
 
 /// A longer pipe is copied to a temporary file.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
@@ -21,39 +20,9 @@ fn buffer(mut pipe: impl Read, max_bytes: u64) -> io::Result<Box<dyn Input>> {
     if (pipe.by_ref().take(max_bytes).read_to_end(&mut start)? as u64) < max_bytes {
         return Ok(Box::new(Cursor::new(start)));
     }
-    let name = format!("funk-input-{:x}", Environment::current().next_seed());
-    let (path, mut options) = (std::env::temp_dir().join(name), File::options());
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let copied = options.read(true).write(true).create_new(true).open(&path);
-    let copied = copied.and_then(|mut file| {
-        // It stays open, and vanishes however the process ends.
-        std::fs::remove_file(&path)?;
-        copy_to_temporary(start.chain(pipe), &mut file).map(|()| file)
-    });
-    match copied {
-        Ok(file) => Ok(Box::new(file)),
-        Err(error) => Err(io::Error::other(format!(
-            "it cannot be copied to {}: {error}; set TMPDIR, or pass a file",
-            path.display()
-        ))),
-    }
-}
-
-/// Leaves a node's reserve free, because a pod's `TMPDIR` is on the volume of its node.
-fn copy_to_temporary(mut input: impl Read, file: &mut File) -> io::Result<()> {
-    let (disk, mut step) = (Disk::open(&std::env::temp_dir())?, Vec::new());
-    while input.by_ref().take(STEP_BYTES).read_to_end(&mut step)? > 0 {
-        if disk
-            .space()
-            .is_some_and(|space| space.available < space.reserve() + STEP_BYTES)
-        {
-            return Err(io::Error::other("that disk would be nearly full"));
-        }
-        file.write_all(&step)?;
-        step.clear();
-    }
-    Ok(())
+    let mut file = Temporary::create()?;
+    io::copy(&mut start.chain(pipe), &mut file)?;
+    Ok(Box::new(file))
 }
 
 pub(super) fn with_progress(input: impl Read, bytes: Option<u64>) -> impl Read {

@@ -66,6 +66,23 @@ fn the_scheduled_backup_has_valid_arguments_and_finds_the_nodes() {
 }
 
 #[test]
+fn the_archivers_have_valid_arguments_and_find_the_nodes() {
+    let manifest = include_str!("../../../deploy/kubernetes-archive.yaml");
+    let mut arguments = arguments_in(manifest, "archive");
+    let nodes = arguments[1].strip_prefix("--connect=").unwrap();
+    assert!(SIDECAR.contains(&format!("--join={nodes}\n")));
+    arguments.insert(0, "state");
+    are_taken(&arguments);
+
+    let unit = include_str!("../../../deploy/funk-archive.service")
+        .replace("${ARCHIVE}", "s3://bucket/shop")
+        .replace("${CONNECT}", nodes);
+    let mut lines = unit.lines();
+    let command = lines.find_map(|line| line.strip_prefix("ExecStart=/usr/bin/env funk "));
+    are_taken(&Vec::from_iter(command.unwrap().split(' ')));
+}
+
+#[test]
 fn a_recovery_can_turn_bootstrapping_off() {
     are_taken(&arguments_in(RECOVERY, "recover"));
     for file in [KUBERNETES, SIDECAR, SYSTEMD] {

@@ -1,5 +1,6 @@
 //! What operators do with entities: backups, exports, imports, repairs, and operations on the whole store.
 
+pub mod archive;
 pub mod backup;
 pub mod compaction;
 pub(crate) mod export;

@@ -106,14 +106,14 @@ impl ExportedRow {
         }
     }
 
-    fn of_item((key, value): &Row) -> Self {
+    pub(super) fn of_item((key, value): &Row) -> Self {
         Self::new(
             key.get(ROW_PREFIX_BYTES..).unwrap_or_default(),
             State::of_row(value),
         )
     }
 
-    fn of_entry((key, value): &Row) -> Self {
+    pub(super) fn of_entry((key, value): &Row) -> Self {
         Self {
             key: None,
             index: Some(last_number(key)),

@@ -20,13 +20,13 @@ use crate::dev::fleet::Fleet;
 const MAX_KEYS: usize = 200;
 /// Of each map and log, and of the pending messages.
 const MAX_ROWS: usize = 50;
-const MAX_VALUE_BYTES: usize = 64 << 10;
+pub(super) const MAX_VALUE_BYTES: usize = 64 << 10;
 const MAX_ROW_BYTES: usize = 1 << 10;
 /// Shards that are listed at once.
 const CONCURRENCY: usize = 16;
 
 /// A new client, which has no connections to killed nodes, and the number of shards.
-async fn connect(fleet: &Fleet) -> Result<(Client, u32), Rejection> {
+pub(super) async fn connect(fleet: &Fleet) -> Result<(Client, u32), Rejection> {
     if !fleet.launch.settings.has_state {
         return Err(Rejection(
             StatusCode::NOT_FOUND,
@@ -68,16 +68,16 @@ pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Re
     ))
 }
 
-fn parameter(query: Option<&str>, wanted: &str) -> Option<String> {
+pub(super) fn parameter(query: Option<&str>, wanted: &str) -> Option<String> {
     form_urlencoded::parse(query?.as_bytes())
         .find_map(|(name, value)| (name == wanted && !value.is_empty()).then(|| value.into_owned()))
 }
 
-fn invalid(reason: impl Into<String>) -> Rejection {
+pub(super) fn invalid(reason: impl Into<String>) -> Rejection {
     Rejection(StatusCode::BAD_REQUEST, reason.into())
 }
 
-fn kind_and_key(query: Option<&str>) -> Result<(KindName, String), Rejection> {
+pub(super) fn kind_and_key(query: Option<&str>) -> Result<(KindName, String), Rejection> {
     let key = parameter(query, "key")
         .ok_or_else(|| invalid("name the entity: /entity?kind=KIND&key=KEY"))?;
     let kind = parameter(query, "kind");
@@ -159,7 +159,7 @@ async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Re
 }
 
 /// Shortens the value of an entity or a row, and then marks it as `truncated`.
-fn clip(mut stored: Value, max_bytes: usize) -> Value {
+pub(super) fn clip(mut stored: Value, max_bytes: usize) -> Value {
     for field in ["text", "base64"] {
         if let Some(Value::String(text)) = stored.get_mut(field)
             && text.len() > max_bytes

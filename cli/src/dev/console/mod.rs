@@ -1,6 +1,7 @@
 //! The console of `funk dev`: a page and the HTTP API behind it. Only this console shows state; that of a node never does.
 
 mod entities;
+mod history;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -67,6 +68,10 @@ pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
             "/page.js",
             file("text/javascript; charset=utf-8", include_str!("page.js")),
         )
+        .route(
+            "/history.js",
+            file("text/javascript; charset=utf-8", include_str!("history.js")),
+        )
         .route_service(
             "/console/page.css",
             funk_http::internal::console(Arc::new(StyleOnly)),
@@ -75,6 +80,7 @@ pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
         .route("/nodes/{name}/{action}", post(act))
         .route("/keys", get(entities::keys))
         .route("/entity", get(entities::entity))
+        .route("/history", get(history::history))
         .route("/job/{action}", post(entities::repair_job))
         .layer(from_fn(same_origin))
         .with_state(fleet)

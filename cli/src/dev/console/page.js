@@ -1,5 +1,8 @@
 // The console of `funk dev`. Stored data becomes text nodes, never markup.
 
+import { differences } from './history.js';
+
+const HISTORY_ENTRIES = 100;
 const STATUS_INTERVAL = 500;
 const ENTITY_INTERVAL = 2000;
 const KEYS_INTERVAL = 5000;
@@ -19,6 +22,8 @@ const button = (text, onclick) => make('button', { type: 'button', onclick }, te
 
 /** The kind and key of the entity that is shown. */
 let chosen = null;
+/** Its recent changes, and the position in the feed after them. */
+let past = null;
 /** Listing reads every shard, so it repeats only until it has found a key. */
 let isListed = false;
 const drawn = new WeakMap();
@@ -164,11 +169,30 @@ async function showEntity() {
   if (name === chosen) draw(byId('entity'), entity, sections);
 }
 
+function history(changes) {
+  const row = ([ms, subject, lines]) => [make('span', {}, subject, note(time(ms))), make('div', {}, ...lines.map(([tag, text]) => make(tag, {}, text)))];
+  return table('History', differences(changes).map(row), 'recent changes, newest first');
+}
+
+async function showHistory() {
+  const known = past;
+  if (known === null) return;
+  const { error, off, skipped, changes, position } = await call(`history?${new URLSearchParams({ ...chosen, after: known.position ?? '' })}`);
+  // The entity's own view shows why the cluster does not respond.
+  if (error || known !== past) return;
+  past = { position, changes: [...(skipped ? [] : known.changes), ...changes].slice(-HISTORY_ENTRIES) };
+  if (off) draw(byId('history'), off, () => [note('Start funk dev with --feed 16 to see the history.')]);
+  else draw(byId('history'), past.changes, history);
+}
+
 function choose(kind, key) {
   chosen = { kind, key };
   byId('kind').value = kind;
   byId('key').value = key;
+  past = { changes: [] };
+  draw(byId('history'), [], history);
   showEntity();
+  showHistory();
 }
 
 async function showKeys() {
@@ -193,4 +217,5 @@ byId('lookup').onsubmit = (event) => {
 };
 poll(showStatus, STATUS_INTERVAL);
 poll(showEntity, ENTITY_INTERVAL);
+poll(showHistory, ENTITY_INTERVAL);
 poll(() => isListed || showKeys(), KEYS_INTERVAL);

@@ -12,13 +12,13 @@ const SUFFIX: &str = ".partial";
 const DIGITS: usize = 8;
 
 /// A file beside its target, which only its owner can read. It is removed when it is dropped.
-pub(super) struct Partial {
-    pub(super) file: File,
+pub(crate) struct Partial {
+    pub(crate) file: File,
     path: PathBuf,
 }
 
 impl Partial {
-    pub(super) fn create(target: &Path) -> io::Result<Self> {
+    pub(crate) fn create(target: &Path) -> io::Result<Self> {
         let random = Environment::current().next_seed() as u32;
         let path = target.with_added_extension(format!("{random:0DIGITS$x}{SUFFIX}"));
         let mut options = File::options();
@@ -35,7 +35,7 @@ impl Partial {
     }
 
     /// Replaces the target, durably.
-    pub(super) fn persist(self, target: &Path) -> io::Result<()> {
+    pub(crate) fn persist(self, target: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         std::fs::rename(&self.path, target)?;
         #[cfg(unix)]
@@ -51,7 +51,7 @@ impl Drop for Partial {
 }
 
 /// Removes the partial files of this target whose processes were killed.
-pub(super) fn remove_abandoned(target: &Path) {
+pub(crate) fn remove_abandoned(target: &Path) {
     let (Some(folder), Some(name)) = (target.parent(), target.file_name()) else {
         return;
     };

@@ -1,6 +1,6 @@
 //! `funk state backup` and `funk state restore`: the files and the output.
 
-mod files;
+pub(super) mod files;
 mod output;
 
 use std::fs::File;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use funk::Signals;
 use funk::runtime::Environment;
 use funk_state::EntityClient;
-use funk_state::backup::{self, BackupError, IfNotEmpty, Progress, Summary};
+use funk_state::backup::{self, BackupError, Progress, Summary};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 
 use super::input::{self, with_progress};
@@ -24,19 +24,19 @@ use output::{Output, Pipe};
 const BACKOFFS: [u64; 8] = [1, 1, 2, 4, 8, 15, 30, 30];
 
 /// Whether the path stands for standard input or output.
-fn is_standard(path: &Path) -> bool {
+pub(super) fn is_standard(path: &Path) -> bool {
     path == Path::new("-")
 }
 
 /// What errors call a backup that is read.
-fn source(path: &Path) -> String {
+pub(super) fn source(path: &Path) -> String {
     match is_standard(path) {
         true => "standard input".to_owned(),
         false => path.display().to_string(),
     }
 }
 
-fn show(bar: ProgressBar) -> impl FnMut(Progress) {
+pub(super) fn show(bar: ProgressBar) -> impl FnMut(Progress) {
     let bar = bar.with_finish(ProgressFinish::AndClear);
     move |Progress {
               phase, done, total, ..
@@ -55,7 +55,7 @@ fn failure(name: &str, error: BackupError) -> Failure {
     }
 }
 
-fn describe(summary: &Summary, verb: &str, json: bool) -> String {
+pub(super) fn describe(summary: &Summary, verb: &str, json: bool) -> String {
     if json {
         return serde_json::json!(summary).to_string();
     }
@@ -83,7 +83,7 @@ fn describe(summary: &Summary, verb: &str, json: bool) -> String {
 }
 
 /// A backup replaces its file by renaming, and a restore reads it twice.
-fn check_regular(path: &Path) -> Result<(), Failure> {
+pub(super) fn check_regular(path: &Path) -> Result<(), Failure> {
     match path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         true => Err(Failure::bad_arguments(format!(
             "{} must be a regular file, not a folder, a pipe or a device; - stands for standard input or output",
@@ -178,30 +178,22 @@ async fn write_to_stdout(entities: &EntityClient, json: bool) -> Result<u8, Fail
     Ok(0)
 }
 
-pub(super) async fn restore(
-    entities: &EntityClient,
-    path: &Path,
-    replaces: bool,
-    json: bool,
-) -> Result<u8, Failure> {
+/// Opens a backup for a restore.
+pub(super) fn open(path: &Path) -> Result<Box<dyn input::Input>, Failure> {
     match is_standard(path) {
         true => check_redirected()?,
         false => check_regular(path)?,
     }
-    let file = input::open(path).map_err(|error| failure(&source(path), error.into()))?;
-    let existing = if replaces {
-        IfNotEmpty::Replace
-    } else {
-        IfNotEmpty::Fail
-    };
-    let progress = show(super::progress(None, "{spinner} {msg}"));
-    match entities.restore(file, existing, progress).await {
-        Err(BackupError::Cluster(error)) if error.is_retryable() || error.may_be_executed() => {
-            Err(Failure::error(format!(
+    input::open(path).map_err(|error| failure(&source(path), error.into()))
+}
+
+pub(super) fn restore_failure(name: &str, error: BackupError) -> Failure {
+    match error {
+        BackupError::Cluster(error) if error.is_retryable() || error.may_be_executed() => {
+            Failure::error(format!(
                 "{error}. The restore may be incomplete, and then no entity is served. If `funk status` reports that, run it again"
-            )))
+            ))
         }
-        Err(error) => Err(failure(&source(path), error)),
-        Ok(summary) => crate::write_out([describe(&summary, "restored", json)]),
+        error => failure(name, error),
     }
 }

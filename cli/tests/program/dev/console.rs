@@ -91,6 +91,14 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
         shows(page, "#timeline", "kill n2").await;
         store(&dev, "%3Cb%3Eann", &[change("PUT", "", "changed")]);
         shows(page, "#entity", "changed").await;
+        shows(page, "#history del", &format!("value {MARKUP}")).await;
+        for total in ["9007199254740992", "9007199254740993"] {
+            let value = format!(r#"{{"name": "ann", "cart": {{"total": {total}}}}}"#);
+            store(&dev, "%3Cb%3Eann", &[change("PUT", "", &value)]);
+        }
+        shows(page, "#history del", "cart.total: 9007199254740992").await;
+        shows(page, "#history ins", "cart.total: 9007199254740993").await;
+        page.picture("dev-history").await;
         page.look(380, 1200, "dark").await;
         page.until("document.documentElement.scrollWidth <= innerWidth")
             .await;
@@ -159,6 +167,8 @@ fn the_view_of_a_large_entity_is_bounded() {
     assert_eq!((map.len(), log.len()), (50, 50));
     assert!(map[0]["key"] == "000" && map[0]["truncated"] == true);
     assert_eq!(log[49]["index"], 199);
+    let history = dev.read("/history?key=large");
+    assert!(history["changes"].as_array().unwrap().len() == 100 && history["skipped"] == true);
 
     store(
         &dev,
@@ -191,6 +201,7 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
     let production = host(&dev.read("/status")["nodes"][0]["console"]);
     for line in [
         "GET /entity?key=secret-key",
+        "GET /history?key=secret-key",
         "GET /keys",
         "POST /nodes/n1/kill",
     ] {

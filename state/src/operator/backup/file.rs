@@ -26,7 +26,11 @@ pub(crate) struct Writer<W: Write> {
 
 impl<W: Write> Writer<W> {
     pub(crate) fn new(output: W, origin: &Origin) -> io::Result<Self> {
-        let mut output = BufWriter::new(GzEncoder::new(output, Compression::fast()));
+        Self::with(output, origin, Compression::fast())
+    }
+
+    pub(crate) fn with(output: W, origin: &Origin, compression: Compression) -> io::Result<Self> {
+        let mut output = BufWriter::new(GzEncoder::new(output, compression));
         output.write_all(&[MAGIC, &[FORMAT]].concat())?;
         let mut writer = Self {
             output,

@@ -210,8 +210,35 @@ impl EntityClient {
     /// After a restore that was cancelled or has failed midway, no entity is served until another has succeeded.
     pub async fn restore(
         &self,
+        input: impl Read + Seek,
+        existing: IfNotEmpty,
+        progress: impl FnMut(Progress),
+    ) -> Result<Summary, BackupError> {
+        let finish = |generation| Operation::FinishRestore { generation };
+        self.load_backup(input, existing, finish, progress).await
+    }
+
+    /// Like [`restore`](Self::restore), but the cluster is then [suspended](Self::suspend), before any timer, message or job has run.
+    ///
+    /// # Errors
+    ///
+    /// As for `restore`, or if the nodes run a release before 0.1.3.
+    pub async fn restore_suspended(
+        &self,
+        input: impl Read + Seek,
+        existing: IfNotEmpty,
+        progress: impl FnMut(Progress),
+    ) -> Result<Summary, BackupError> {
+        self.step::<()>(Operation::FinishSuspended(None)).await?;
+        let finish = |generation| Operation::FinishSuspended(Some(generation));
+        self.load_backup(input, existing, finish, progress).await
+    }
+
+    async fn load_backup(
+        &self,
         mut input: impl Read + Seek,
         existing: IfNotEmpty,
+        finish: fn(u64) -> Operation,
         mut progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
         let mut report = |phase, done, total| progress(Progress { phase, done, total });
@@ -289,7 +316,7 @@ impl EntityClient {
                 Some(summary.records),
             );
         }
-        self.order(Operation::FinishRestore { generation }).await?;
+        self.order(finish(generation)).await?;
         // Clients may have written by now, so a failure must not suggest repeating the restore.
         while let Ok(1..) = self
             .step::<u64>(Operation::FreeLog(reader.origin.clone()))

@@ -1,0 +1,64 @@
+//! The URL of an archive.
+
+use std::path::PathBuf;
+
+use funk_state::archive::{Archive, Folder};
+use percent_encoding::percent_decode_str;
+
+use crate::failure::Failure;
+
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum Location {
+    Folder(PathBuf),
+    /// A bucket and a prefix.
+    S3(String, String),
+}
+
+impl Location {
+    pub(super) fn parse(url: &str) -> Result<Self, String> {
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_bucket = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        match (scheme, host, percent_decode_str(path).decode_utf8()) {
+            ("file", "" | "localhost", Ok(path)) if !path.is_empty() => {
+                Ok(Self::Folder(format!("/{path}").into()))
+            }
+            ("s3", ..) if !host.is_empty() && host.chars().all(is_bucket) && !path.contains('?') => {
+                Ok(Self::S3(host.to_owned(), path.to_owned()))
+            }
+            _ => Err("write s3://BUCKET/PREFIX or file:///ABSOLUTE/PATH; keys and the endpoint go into the variables AWS_*".to_owned()),
+        }
+    }
+
+    pub(super) fn open(&self) -> Result<Archive, Failure> {
+        match self {
+            Self::Folder(path) => Ok(Archive::new(Folder::new(path))),
+            #[cfg(feature = "s3")]
+            Self::S3(bucket, prefix) => super::s3::S3::open(bucket, prefix)
+                .map(Archive::new)
+                .map_err(Failure::bad_arguments),
+            #[cfg(not(feature = "s3"))]
+            Self::S3(..) => Err(Failure::bad_arguments(
+                "this program was built without S3; build it with `--features s3`, or use file:///PATH",
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_names_a_folder_or_a_bucket_and_nothing_else() {
+        let folder = Location::Folder("/a b/c".into());
+        assert_eq!(Location::parse("file:///a%20b/c"), Ok(folder));
+        let bucket = Location::S3("b".into(), "x/y".into());
+        assert_eq!(Location::parse("s3://b/x/y"), Ok(bucket));
+        for url in
+            "shop file://shop/a file:// s3:// s3://k:s@b/x s3://b/x?region=a gs://b".split(' ')
+        {
+            assert!(Location::parse(url).is_err(), "{url}");
+        }
+    }
+}

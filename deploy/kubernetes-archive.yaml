@@ -1,0 +1,83 @@
+# Archives every change of kubernetes-proxy.yaml, whose proxies need --state and --feed for it. See docs/operating/archive.md.
+#
+#   funk ca issue certs archive --operator
+#   kubectl create secret generic shop-archiver --from-file=certs/ca.pem --from-file=certs/archive.pem --from-file=certs/archive.key
+#   kubectl create secret generic shop-bucket --from-env-file=bucket.env    # AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION
+#   kubectl apply -f deploy/kubernetes-archive.yaml
+#
+# The nodes report the condition `feed-lag` if no archiver keeps up. These pods also have all that a restore needs:
+#
+#   kubectl exec deploy/shop-archive -- funk state restore --archive s3://BUCKET/shop --at '10 minutes ago' \
+#     --connect shop-nodes:7401 --tls /certificates --client archive
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop-archive
+spec:
+  # One writes, and the other stands by.
+  replicas: 2
+  selector:
+    matchLabels:
+      app: shop-archive
+  template:
+    metadata:
+      labels:
+        # Not `shop`, or the Services and the disruption budget would take these pods for nodes.
+        app: shop-archive
+    spec:
+      automountServiceAccountToken: false
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: shop-archive
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: archiver
+          image: funk
+          args:
+            - state
+            - archive
+            - s3://BUCKET/shop
+            # The name has the addresses of all nodes.
+            - --connect=shop-nodes:7401
+            - --keep=30d
+            - --tls=/certificates
+            - --client=archive
+          envFrom:
+            - secretRef:
+                name: shop-bucket
+          resources:
+            requests:
+              cpu: 100m
+              memory: 128Mi
+            limits:
+              # With room for a restore.
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: certificates
+              mountPath: /certificates
+              readOnly: true
+            # Only a restore writes here.
+            - name: temporary
+              mountPath: /tmp
+      volumes:
+        - name: certificates
+          secret:
+            secretName: shop-archiver
+            defaultMode: 0440
+        - name: temporary
+          emptyDir: {}

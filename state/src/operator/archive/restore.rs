@@ -1,0 +1,91 @@
+//! Merges a base and its segments into a backup.
+
+use std::io::{Read, Seek, Write};
+use std::ops::ControlFlow;
+
+use futures_util::TryStreamExt;
+
+use super::merge::{Sorter, position};
+use super::{Archive, Moment, Result};
+use crate::operator::backup::file::Writer;
+use crate::operator::backup::{Progress, Summary};
+use crate::store::Change;
+use crate::wire::Origin;
+
+/// Changes beyond this size go to the temporary file.
+const MAX_SORT_BYTES: usize = 64 << 20;
+
+/// Whether a backup is compressed. Both forms have the same format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Compression {
+    /// For a file that is kept.
+    Fast,
+    /// For a file that is restored at once.
+    None,
+}
+
+impl Archive {
+    /// Writes a [backup](crate::backup) of the cluster as it was at a moment, in bounded memory.
+    ///
+    /// `temporary` is an empty file, which takes at most the changes since the moment's base. Both files are used on the calling thread.
+    ///
+    /// # Errors
+    ///
+    /// If an object is damaged, the bucket is unavailable, or a file cannot be written. The output is then no valid backup.
+    pub async fn write_backup(
+        &self,
+        moment: &Moment,
+        output: impl Write,
+        compression: Compression,
+        temporary: impl Read + Write + Seek,
+        mut progress: impl FnMut(Progress),
+    ) -> Result<Summary> {
+        let mut sorter = Sorter::new(temporary, MAX_SORT_BYTES);
+        self.replay(moment, &mut progress, |_, rows| {
+            rows.into_iter().try_for_each(|row| sorter.push(row))?;
+            Ok(ControlFlow::Continue(()))
+        })
+        .await?;
+        let mut changes = sorter.finish()?;
+
+        let origin = Origin {
+            cluster: moment.cluster().to_owned(),
+            shards: moment.manifest.shards,
+            taken_ms: moment.time_ms,
+            suspension: None,
+        };
+        let mut writer = match compression {
+            Compression::Fast => Writer::new(output, &origin),
+            Compression::None => Writer::with(output, &origin, flate2::Compression::none()),
+        }?;
+        let mut write = |row: &Change| match row.value {
+            Some(_) => writer.write(row),
+            None => Ok(()),
+        };
+        let (total, mut done) = (moment.manifest.parts.len(), 0);
+        let mut parts = self.parts(moment.base, 0..total);
+        while let Some(rows) = parts.try_next().await? {
+            for mut row in rows {
+                let own = position(&row);
+                while let Some(change) = changes.next_until(Some(&own))? {
+                    match position(&change) == own {
+                        true => row = change,
+                        false => write(&change.1)?,
+                    }
+                }
+                write(&row.1)?;
+            }
+            done += 1;
+            progress(Progress {
+                phase: "parts of the base read",
+                done,
+                total: Some(total as u64),
+            });
+        }
+        while let Some((_, change)) = changes.next_until(None)? {
+            write(&change)?;
+        }
+        Ok(writer.finish()?)
+    }
+}
