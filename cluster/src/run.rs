@@ -35,6 +35,7 @@ impl App {
     /// | `FUNK_NODE_HTTP` | the address of the [probes](funk_http::health::routes) | 127.0.0.1, port 9080 + N |
     /// | `FUNK_NODE_HTTP_HOST` | host names that requests for probes may use | |
     /// | `FUNK_STATE` | `log`, or a PostgreSQL URL | `log` |
+    /// | `FUNK_FEED` | how many MiB of changes the [feed](funk_state::feed) keeps | no feed |
     /// | `FUNK_AWAIT_RESTORE` | a new cluster serves no entity until a backup is restored | `false` |
     pub async fn run(self) -> ExitCode {
         let _flush = output::FlushAtExit;
@@ -56,6 +57,9 @@ impl App {
             self = self
                 .store_url(url)
                 .map_err(|error| Failure::bad_arguments(format!("FUNK_STATE: {error}")))?;
+        }
+        if let Some(bytes) = settings.feed_bytes {
+            self = self.entities(|entities| entities.feed(bytes));
         }
         if settings.awaits_restore {
             self = self.entities(|entities| entities.await_restore(true));

@@ -8,8 +8,9 @@ use serde_json::Value;
 
 use crate::internal::failure::Failure;
 
-const NAMES: [&str; 6] = [
+const NAMES: [&str; 7] = [
     "await-restore",
+    "feed",
     "http",
     "local-node",
     "node-http",
@@ -26,6 +27,7 @@ pub(crate) struct Settings {
     pub(crate) probes: HostPort,
     pub(crate) probe_hosts: Vec<String>,
     pub(crate) store: Option<String>,
+    pub(crate) feed_bytes: Option<usize>,
     pub(crate) awaits_restore: bool,
 }
 
@@ -63,7 +65,16 @@ impl Settings {
             host_port_or_port(&text).map_err(|reason| invalid(name, &reason))
         };
         let hosts = text("node-http-host").unwrap_or_default();
+        let feed_bytes = text("feed").map(|mib| {
+            let bytes = mib
+                .parse::<usize>()
+                .ok()
+                .filter(|mib| *mib > 0)
+                .and_then(|mib| mib.checked_mul(1 << 20));
+            bytes.ok_or_else(|| invalid("feed", "expected a number of MiB, at least 1"))
+        });
         Ok(Self {
+            feed_bytes: feed_bytes.transpose()?,
             node,
             http: address("http", HTTP_PORT_BASE)?,
             probes: address("node-http", PROBE_PORT_BASE)?,

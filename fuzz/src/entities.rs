@@ -10,9 +10,10 @@ const DECODER: Bound = Bound::linear(16 << 10, 256);
 const BACKUP: Bound = Bound::linear(4 << 20, 512);
 
 /// The first byte selects the decoder: `r` for a record, `c` for a call, `h` for a recorded HTTP response, `e` for a line of an
-/// export, `b` for a backup, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
+/// export, `b` for a backup, `a` for an object of an archive, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
 ///
 /// For collections: `v` for a row's value, `m` for a durable message, `k` for a key in a store, and `i` for the id of an event.
+/// For the feed: `f` for a frame, and `o` for a position.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -32,6 +33,8 @@ fn accepts(bytes: &[u8]) -> bool {
         [b't', rest @ ..] => round_trip(fuzzing::reencode_term, rest).is_some(),
         [b'x', rest @ ..] => round_trip(fuzzing::reencode_catalog, rest).is_some(),
         [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
+        [b'f', rest @ ..] => round_trip(fuzzing::reencode_feed_frame, rest).is_some(),
+        [b'o', rest @ ..] => round_trip(fuzzing::reencode_feed_position, rest).is_some(),
         [b'c', rest @ ..] => round_trip(fuzzing::reencode_call, rest).is_some(),
         [b'h', rest @ ..] => round_trip(fuzzing::reencode_response, rest).is_some(),
         [b'e', rest @ ..] => round_trip(fuzzing::reexport, rest)
@@ -40,6 +43,10 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'b', rest @ ..] => BACKUP
             .hold(rest.len(), || fuzzing::reencode_backup(rest))
             .inspect(|again| assert_eq!(fuzzing::reencode_backup(again).as_ref(), Some(again)))
+            .is_some(),
+        [b'a', rest @ ..] => BACKUP
+            .hold(rest.len(), || fuzzing::reencode_archived(rest))
+            .inspect(|again| assert_eq!(fuzzing::reencode_archived(again).as_ref(), Some(again)))
             .is_some(),
         [b'p', rest @ ..] => DECODER.hold(rest.len(), || fuzzing::parse_libpq_file(rest)),
         [b'u', rest @ ..] => url(&String::from_utf8_lossy(rest)),

@@ -52,6 +52,7 @@
 //! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
 //! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
 //! | write a long process as plain code | [`Job::step`], [`Job::wait_for`], [`Entity::signal_job`] |
+//! | copy all changes to another system | [`feed`] |
 //! | delete an entity after a while | [`Entity::expire_after`] |
 //! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
 //! | keep state in PostgreSQL instead of the cluster's log | [`EntitiesBuilder::store_url`] |
@@ -82,6 +83,7 @@ pub use api::client::{Ask, EntityClient};
 pub use api::collections::{Log, Map, Readable, Writable};
 pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
+pub use api::feed;
 pub use api::index::Index;
 pub use api::job::errors::StepError;
 pub use api::job::waits::{Named, Race};
@@ -93,6 +95,7 @@ pub use api::snapshot::Snapshot;
 pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
 pub use api::subscription::events::Follow;
+pub use operator::archive;
 pub use operator::backup;
 pub use operator::compaction;
 pub use operator::export::{Exported, ExportedTerm, FailingTimer};

@@ -181,6 +181,22 @@ funk::declare_mutants! {
     EntitiesAheadOfLogAccepted = "entities-ahead-of-log-accepted",
     /// Pages of the entities are read without checking them (rule D5).
     PagesUnverified = "pages-unverified",
+    /// An archiver continues after its own segment although another's was stored (rule A1).
+    ArchiveConflictIgnored = "archive-conflict-ignored",
+    /// The times in an archive follow clocks that are set back (rule A2).
+    ArchiveTimesFall = "archive-times-fall",
+    /// A restore omits the commits during the scan of its base (rule A3).
+    BaseSkipsReplay = "base-skips-replay",
+    /// A base serves the times from the start of its scan on (rule A3).
+    BaseValidEarly = "base-valid-early",
+    /// A time in a gap gives the last state before it (rule A4).
+    ArchiveHidesGap = "archive-hides-gap",
+    /// Pruning keeps only the newest base (rule A5).
+    PrunesNeededBase = "prunes-needed-base",
+    /// The archiver of another cluster ends a chain that is in use (rule A6).
+    CopyTakesArchive = "copy-takes-archive",
+    /// A restore that should end in a suspension opens the store (rule A7).
+    RestoreIgnoresSuspension = "restore-ignores-suspension",
     /// A copy of the entities that was made during a checkpoint is trusted (rule D6).
     TornCopyTrusted = "torn-copy-trusted",
     /// A checkpoint is synchronised only at its end (rule D8).
@@ -191,6 +207,28 @@ funk::declare_mutants! {
     FullForever = "full-forever",
     /// A table is read while it is partial (rule D12).
     PartialTableRead = "partial-table-read",
+    /// A rejected batch is recorded in the feed (rule H1).
+    FeedRecordsRejected = "feed-records-rejected",
+    /// PostgreSQL publishes only the records after the last published serial number (rule H2).
+    FeedFollowsSerial = "feed-follows-serial",
+    /// A node reads the feed from its copy of the log as that is (rule H3).
+    FeedReadWithoutBarrier = "feed-read-without-barrier",
+    /// A timeline begins before all owners record (rule H4).
+    TimelineBeginsEarly = "timeline-begins-early",
+    /// A timeline continues through a restore (rule H5).
+    TimelineKept = "timeline-kept",
+    /// A reader continues with the next record that exists (rule H5).
+    FeedSkipsGap = "feed-skips-gap",
+    /// The feed counts against the limit of the log store (rule H6).
+    FeedFillsStore = "feed-fills-store",
+    /// The notes omit dropped collections (rule H7).
+    FeedOmitsClear = "feed-omits-clear",
+    /// The notes omit entries that their own batch trims (rule H7).
+    FeedOmitsTrimmedEntries = "feed-omits-trimmed-entries",
+    /// After the present state, a reader continues from the end of the scan (rule H8).
+    ScanSkipsItsChanges = "scan-skips-its-changes",
+    /// A handler's position advances although it has failed (rule H9).
+    FailedPageSkipped = "failed-page-skipped",
     /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
     ForeignRowsKept = "foreign-rows-kept",
     /// An update omits the rows that change after they were compared (rule D13).

@@ -1,6 +1,8 @@
 //! `funk state`: inspects, repairs, backs up and restores entities.
 
+mod archive;
 mod backup;
+mod changes;
 mod compact;
 mod connection;
 mod failing;
@@ -8,6 +10,7 @@ mod import;
 mod indexes;
 mod input;
 mod rejected;
+mod temporary;
 mod usage;
 
 use std::path::PathBuf;
@@ -28,6 +31,7 @@ Examples:
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
   funk state find order status --term new  the keys with a term in an index
+  funk state changes --kind cart --follow  each committed change; the nodes need --feed
   funk state indexes                       the indexes, and how far each is built
   funk state timers                        the timers that fail, and why
   funk state jobs                          where each job is, and why it fails; see retry and cancel
@@ -40,6 +44,9 @@ Examples:
   funk state backup shop.backup            one point in time of all entities
   funk state backup shop.backup --verify   checks that file, without a cluster
   funk state restore shop.backup           loads it into an empty cluster
+  funk state archive s3://b/shop           copies every change there, until it is stopped
+  funk state history cart ann --archive s3://b/shop
+  funk state restore --archive s3://b/shop --at '10 minutes ago' --only cart ann
   funk state export > entities.jsonl       all entities, one line each
   funk state import entities.jsonl         replaces the keys in the file, with their messages; others stay
 
@@ -111,6 +118,10 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Print the committed changes in order; the nodes need --feed
+    Changes(changes::ChangesArgs),
+    /// Print the size of the feed of changes, and how far its readers are behind
+    Feed(changes::FeedArgs),
     /// Print each entity with its state and timers as a line of JSON
     Export {
         /// Only entities of this kind
@@ -266,19 +277,12 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Load a backup into the store that the nodes were started with, and serve it
-    Restore {
-        /// The backup, or - for standard input
-        file: PathBuf,
-        /// Confirm that all existing state is to be deleted
-        #[arg(long, visible_alias = "yes")]
-        replace: bool,
-        /// Print the summary as JSON
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    /// Load a backup, or any time of an archive, into the store that the nodes were started with; or put back one entity
+    Restore(archive::restore::RestoreArgs),
+    /// Copy every change to S3 or a folder until it is stopped, so that any time can be restored; the nodes need --feed
+    Archive(archive::ArchiveArgs),
+    /// Print each state that an archive has of one entity, with its time; needs no cluster
+    History(archive::history::HistoryArgs),
     /// Stop all changes and timers; requests that write get a retryable error
     Suspend(Connection),
     /// End a suspension
@@ -319,7 +323,6 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Cancel { connection, .. }
     | Command::Discard { connection, .. }
     | Command::Backup { connection, .. }
-    | Command::Restore { connection, .. }
     | Command::Suspend(connection)
     | Command::Resume(connection)
     | Command::UseStore(connection)
@@ -327,15 +330,20 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Find { connection, .. }
     | Command::Indexes { connection, .. }
     | Command::DropIndex { connection, .. }
+    | Command::Changes(changes::ChangesArgs { connection, .. })
+    | Command::Feed(changes::FeedArgs { connection, .. })
     | Command::Export { connection, .. }
-    | Command::Import { connection, .. }) = &command;
-    let (client, addresses) = connection.start()?;
-    let result = match connection.shards(&client, &addresses).await {
-        Ok(shards) => execute(&command, &client.clone().into(), shards).await,
-        Err(failure) => Err(failure),
+    | Command::Import { connection, .. }) = &command
+    else {
+        return match &command {
+            Command::Restore(arguments) => arguments.run().await,
+            Command::Archive(arguments) => arguments.run().await,
+            Command::History(arguments) => arguments.run().await,
+            _ => unreachable!("all others have a connection"),
+        };
     };
-    client.close().await;
-    result
+    let work = async |entities: &EntityClient, shards| execute(&command, entities, shards).await;
+    connection.run(work).await
 }
 
 async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Result<u8, Failure> {
@@ -373,6 +381,8 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             ..
         } => indexes::print_skipped(entities, *json).await,
         Command::Indexes { json, .. } => indexes::print(entities, shards, *json).await,
+        Command::Changes(arguments) => arguments.print(entities).await,
+        Command::Feed(arguments) => arguments.run(entities).await,
         Command::DropIndex { kind, name, .. } => {
             indexes::remove(entities, kind, name.as_deref()).await
         }
@@ -527,12 +537,9 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
         Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
         Command::Compact { json, .. } => compact::run(entities, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
-        Command::Restore {
-            file,
-            replace,
-            json,
-            ..
-        } => backup::restore(entities, file, *replace, *json).await,
+        Command::Restore(_) | Command::Archive(_) | Command::History(_) => {
+            unreachable!("these connect by themselves")
+        }
         Command::Suspend(_) => done(
             entities.suspend().await,
             "all changes are suspended until `funk state resume` or a restore",

@@ -122,6 +122,7 @@ fn a_bad_setting_is_named_and_has_its_exit_status() {
             2,
             "(FUNK_NODE_HTTP): expected an address",
         ),
+        ("FUNK_FEED", "1G", 2, "expected a number of MiB"),
         ("FUNK_AWAIT_RESTORE", "maybe", 2, "expected true or false"),
         ("FUNK_SHARDS", "many", 2, "FUNK_SHARDS"),
         (

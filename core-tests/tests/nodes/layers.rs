@@ -83,6 +83,7 @@ const SHELL_PARTS: &[&str] = &[
     "registry",
     "scheduler",
     "indexes",
+    "feed",
     "monitor",
     "inspector",
     "service",

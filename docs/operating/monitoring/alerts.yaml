@@ -139,6 +139,22 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has found that the store went back in time"
           description: "Acknowledged changes are lost. Was the database restored, or did it fail over to an asynchronous replica?"
+      - alert: FunkFeedFails
+        expr: funk_condition{condition="feed"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The feed, or a handler of changes, fails on {{ $labels.node }}"
+          description: "`funk status` gives the error."
+      - alert: FunkFeedLags
+        expr: funk_condition{condition="feed-lag"} == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The archiver or a handler of changes is behind, according to {{ $labels.node }}"
+          description: "It misses changes once it is behind by more than `--feed`. `funk state feed` lists the readers, and can forget one that is gone."
       - alert: FunkTimersFail
         expr: funk_condition{condition="timers-failing"} == 1
         for: 5m

@@ -13,6 +13,7 @@
 //! | [`session`] | the transactions behind one URL |
 //! | [`request`] | forwards a request, and commits before the response |
 //! | [`background`] | posts timers, messages, jobs and requests for terms |
+//! | [`changes`] | posts the pages of the feed |
 //! | [`pace`] | decides when they may start |
 //! | [`trace`] | their trace context |
 //! | [`rejections`] | rejections of messages |
@@ -28,6 +29,7 @@
 mod background;
 mod calls;
 mod causes;
+mod changes;
 mod closing;
 mod collections;
 mod detached;
@@ -69,6 +71,7 @@ use funk_http::internal::proxy::{Application, Lent, Limiter};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::internal::blob::Uploads;
+use funk_state::internal::feed::with_discovery;
 use funk_state::internal::rerun::with_reruns;
 use funk_state::limits::MAX_RUNNING_JOBS;
 use http::{HeaderName, Response};
@@ -122,6 +125,9 @@ pub(crate) struct StateArgs {
     /// Size from which --state log rejects growth, in MiB [default: 65536; without --data-dir 256, and at most 768]
     #[arg(long, value_name = "MIB", value_parser = state_limit)]
     state_limit: Option<usize>,
+    /// Record all changes of --state in a feed, and keep so many MiB of them; for `funk state changes`, handlers and the archive
+    #[arg(long, value_name = "MIB", value_parser = state_limit, requires = "state")]
+    feed: Option<usize>,
     /// Path of the program to which timers of --state are posted; the kinds of routes default to /.funk, as with --inbox and --job
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) timer: Option<String>,
@@ -256,6 +262,9 @@ impl State {
         if let Some(mib) = arguments.state_limit {
             entities = entities.log_limit(mib << 20);
         }
+        let asked = upstream.clone();
+        entities = with_discovery(entities, move || changes::discover(asked.clone()))
+            .feed(arguments.feed.unwrap_or(0) << 20);
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
         }

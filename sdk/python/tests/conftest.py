@@ -14,7 +14,7 @@ from funk_cluster.testing import Cluster, start
 PATIENT = "--hang-timeout 60"
 ROUTES = ["/inline state=inline", "/table state=inline", "/carts/{key} kind=cart state=inline", "/misplaced/*/{key} kind=cart"]
 ROUTES += ["/wallets/{key} kind=wallet", "/bills/{key} kind=bill", "/tills/{key} kind=till"]
-FLAGS = "--key path:1 --shards 16 " + " ".join(f"--route '{route}'" for route in ROUTES)
+FLAGS = "--key path:1 --shards 16 --feed 64 " + " ".join(f"--route '{route}'" for route in ROUTES)
 COMMANDS = {
     "fastapi": "--timer /timer --inbox /inbox --job /job -- uvicorn on_fastapi:app --port {port} --log-level warning",
     "flask": "-- gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",

@@ -1,6 +1,7 @@
 // What the SDK knows about a kind: how its values are stored, its indexes, and its handlers.
 import { types } from 'node:util';
 import type { Posted } from './caller.js';
+import type { Reader } from './changes.js';
 import { json, type Codec } from './codecs.js';
 import { keyText, requireCanonical, type Key } from './keys.js';
 import { checkName, operation, type Stored } from './protocol.js';
@@ -47,6 +48,7 @@ export class Definition<T> {
   isAttached = process.env.NEXT_RUNTIME !== undefined;
   onJobFailed: Handler | undefined;
   readonly indexes = new Map<string, { version: number; derive: Derive<T, Term> }>();
+  readonly readers = new Map<string, Reader>();
   readonly #handlers = new Map<string, Handler>();
   readonly #convertKey: KindOptions<T>['key'];
 
@@ -78,6 +80,13 @@ export class Definition<T> {
   register(work: Work, name: string, handler: Handler): void {
     if (this.#handlers.has(`${work} ${name}`)) throw new TypeError(`the kind ${this.name} has two handlers for the ${work} ${name}`);
     this.#handlers.set(`${work} ${name}`, handler);
+  }
+
+  addReader(name: string, reader: Reader): void {
+    if (typeof name !== 'string' || !/^[\w-]{1,64}$/.test(name) || name === 'archive') throw new TypeError('a handler of changes needs a name of 1 to 64 letters, digits, - and _, other than archive');
+    if (typeof reader.handler !== 'function') throw new TypeError(`the handler of changes ${name} must be a function`);
+    if (this.readers.has(name)) throw new TypeError(`the kind ${this.name} has two handlers of changes called ${name}`);
+    this.readers.set(name, reader);
   }
 
   declareIndex(name: string, version: number, derive: Derive<T, Term>): void {

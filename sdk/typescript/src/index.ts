@@ -1,6 +1,7 @@
 export { attach, attachFetch, type FetchApp } from './attach.js';
 export type { Posted } from './caller.js';
 export { checkCron, type CallOptions } from './calls.js';
+export type { Change, ChangePage } from './changes.js';
 export * from './client.js';
 export type { DurableLog, DurableMap, Entry, LogReader, MapReader, Range } from './collections.js';
 export type { Derive, KindOptions } from './definition.js';

@@ -1,5 +1,6 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
 import { awaitResult, call, running, setSchedule, type CallOptions } from './calls.js';
+import type { ChangePage } from './changes.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { Definition, type Derive, type KindOptions } from './definition.js';
@@ -139,6 +140,17 @@ export class Kind<T = unknown> {
       const reply = await handler(entity, reading(() => type.read(message)));
       return isCall ? type.encodeReply(reply) : undefined;
     });
+    return this;
+  }
+
+  /**
+   * Handles all changes of this kind in order, at least once, on one node at a time. The proxy needs `--feed`.
+   *
+   * The cluster stores its position under `name`. It begins with the present state, or with `state: false` with the oldest change in the feed.
+   * Register one function under one name with several kinds to get their changes in one order.
+   */
+  onChanges(name: string, handler: (page: ChangePage<T>) => unknown, { state = true }: { state?: boolean } = {}): this {
+    this.definition.addReader(name, { handler, state });
     return this;
   }
 

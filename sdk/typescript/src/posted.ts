@@ -3,6 +3,7 @@ import type { IncomingMessage, ServerResponse } from 'node:http';
 import { Attempt } from './attempt.js';
 import { callerOf } from './caller.js';
 import { cancelAtShutdown } from './cancellation.js';
+import { handlePage, readersOf } from './changes.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
 import { isExcused } from './failures.js';
@@ -103,12 +104,13 @@ export class Registry {
       this.#definitions.set(name, definition);
       definition.isAttached = true;
     }
+    readersOf(this.#definitions);
   }
 
   /** Whether a request is for `serve`. `isReserved` says whether its path is `/.funk`. */
   accepts(headers: AnyHeaders, isReserved: boolean): boolean {
     const caller = callerOf((name) => header(headers, name));
-    if (caller === 'routes') return isReserved;
+    if (['routes', 'readers', 'changes'].includes(caller)) return isReserved;
     const isPosted = !['client', 'hook'].includes(caller) && header(headers, 'funk-state') !== undefined;
     return isPosted && (isReserved || this.#definitions.has(kindOf(headers)));
   }
@@ -121,10 +123,22 @@ export class Registry {
     const definition = this.#definitions.get(kind);
     try {
       if (caller === 'routes') respond(200, JSON.stringify({ routes: this.#routes() }));
+      else if (caller === 'readers' || caller === 'changes') await this.#serveFeed(caller, exchange);
       else if (definition) await run(definition, caller, exchange);
       else respond(caller === 'job' ? EXCUSED : 500, `the program has no kind ${kind}; pass it to attach() or attachFetch()`);
     } catch (error) {
       respond(500, reasonOf(error));
+    }
+  }
+
+  async #serveFeed(caller: 'readers' | 'changes', { read, respond }: Exchange): Promise<void> {
+    try {
+      if (caller === 'readers') return respond(200, JSON.stringify({ readers: readersOf(this.#definitions) }));
+      await handlePage(this.#definitions, await read());
+      respond(204, undefined, { 'funk-changes': '[]' });
+    } catch (error) {
+      console.error(error);
+      respond(500, "the handler failed; see the program's log");
     }
   }
 

@@ -17,6 +17,15 @@ const { Reserve, Reserved, SoldOut, Add, Reject, Relay, Trace } = types;
 const events = [];
 const record = (entity, event) => entity.log('events').append(event);
 
+const lists = new Kind('list', { codec: structured, version: 2, migrate: (version, old) => old });
+/** By position, because a page may arrive again. */
+const changes = new Map();
+lists.onChanges('copy', (page) => {
+  if (!events.includes('a page failed')) throw new Error(`deliberate, as event ${events.push('a page failed')}`);
+  for (const change of page.changes) changes.set(change.position, [change.key, change.type, change.item ?? change.index, change.type === 'value' ? [...change.value] : change.read()]);
+}, { state: false });
+lists.onChanges('resets', (page) => page.isReset && events.push('the copy was reset'));
+
 stock.on(Reserve, async (item, cart) => item.send(carts, cart, (await item.update((taken = 0) => taken + 1)) === 1 ? Reserved() : SoldOut()));
 stock.on(Add, (item, amount) => item.update((count = 0) => count + amount));
 stock.on(Trace, (item) => item.traceparent);
@@ -83,7 +92,7 @@ const app = express().use(paymentRoutes, routes, express.json({ strict: false })
 // Timers, messages and jobs must pass none of this.
 app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
-for (const kind of [users, carts, stock, notes, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
+for (const kind of [users, carts, stock, notes, lists, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
 app.post('/account/:key/old/:action', oldAccounts.nodeHandler('key', run));
 app.post('/account/:key/untyped/:action', nodeHandler(run));
 app.post('/cart/:key/as-user/:action', users.nodeHandler('key', run));
@@ -135,6 +144,11 @@ const keyless = {
     const results = await Promise.all(Array.from({ length: 150 }, append));
     const stored = await carts.transaction(key, (cart) => cart.log('events').last(1000));
     return { results: { ...results }, announced, stored: stored.map(({ value }) => value), submits: submits - before };
+  },
+  changes: () => [...changes.values()],
+  async list(key) {
+    await lists.transaction(key, (list) => [list.set(new Set(['figs'])), list.map('prices').put('figs', 3), record(list, 'made')]);
+    await lists.transaction(key, (list) => list.delete());
   },
   terminate: () => process.kill(process.pid, 'SIGTERM'),
   nested: (key) => carts.transaction(key, async (outer) => [await carts.transaction(key, (inner) => inner.update(() => 1)), await outer.get()]),

@@ -7,7 +7,7 @@ import { testOrders } from './orders.checks.mjs';
 import { testPayments } from './payments.checks.mjs';
 
 const routes = ['user', 'cart', 'stock', 'note', 'account', 'unattached', 'order', 'process'].flatMap((kind) => ['--route', `/${kind}/{key} kind=${kind}`]);
-const cluster = await startCluster('kinds.mjs', routes);
+const cluster = await startCluster('kinds.mjs', [...routes, '--feed', '64']);
 const { client } = cluster;
 const post = (path, body) => client.post(path, body);
 const happens = (event) => until(async () => (await post('/keyless/events')).includes(event));
@@ -22,6 +22,13 @@ test('two kinds keep one key apart', async () => {
   await post('/cart/42/set', 'figs');
   await post('/cart/42/delete');
   assert.deepEqual([await post('/user/42/get'), await post('/cart/42/get')], ['Ann', null]);
+});
+
+test('a handler of changes gets each in order after its failure', async () => {
+  await post('/keyless/list', 'é');
+  await until(async () => (await post('/keyless/changes')).length >= 4);
+  assert.deepEqual(await post('/keyless/changes'), [['é', 'value', null, ['figs']], ['é', 'row', 'figs', 3], ['é', 'entry', 0, 'made'], ['é', 'deleted', null, null]]);
+  await happens('the copy was reset');
 });
 
 test('a handler fails if the proxy has used another key or kind', async () => {

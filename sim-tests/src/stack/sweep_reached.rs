@@ -99,6 +99,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills with hanging timers",
     "drills without a zone",
     "restores under load",
+    "feeds that were compared with the store",
     "imports under load",
     "imports repeated after a crash",
     "stores filled and emptied",

@@ -10,7 +10,7 @@ use funk::health::Effect;
 
 use crate::api::kind::{EntityState, Kind};
 use crate::shell::Shell;
-use crate::shell::custody::CONDITION;
+use crate::shell::custody::{CONDITION, feed};
 use crate::shell::node::Settings;
 use crate::shell::registry::Registry;
 use crate::shell::service::{EntityService, Server};
@@ -48,6 +48,7 @@ impl Entities {
             log_limit: None,
             settings: Settings {
                 awaits_restore: false,
+                feed_bytes: None,
                 idle_timeout: Duration::from_secs(300),
                 memory_budget: None,
                 keep_idempotency_keys: Duration::from_secs(600),
@@ -60,7 +61,10 @@ impl Entities {
 
     /// Adds the entities to a node. Its own services and `ReplicatedState` are not affected.
     pub fn install(&self, builder: Builder) -> Builder {
-        let builder = builder.named_service(SERVICE, EntityService(self.server.clone()));
+        let mut builder = builder.named_service(SERVICE, EntityService(self.server.clone()));
+        if let Some(bytes) = self.shell.node.settings.feed_bytes {
+            builder = builder.tag(feed::TAG, &bytes.to_string());
+        }
         let server = self.server.clone();
         self.shell
             .gateway
@@ -149,6 +153,14 @@ impl EntitiesBuilder {
     /// and the limit is at most [`MAX_LOG_LIMIT_BYTES`](crate::limits::MAX_LOG_LIMIT_BYTES).
     pub fn log_limit(mut self, bytes: usize) -> Self {
         self.log_limit = Some(bytes as u64);
+        self
+    }
+
+    /// Switches the [feed of changes](crate::feed) on, and sets how many bytes of commits it keeps. The default is 0: off.
+    ///
+    /// The cluster uses the largest value of its nodes. In the log store, each node needs that space in addition to the [limit](Self::log_limit).
+    pub fn feed(mut self, bytes: usize) -> Self {
+        self.settings.feed_bytes = (bytes > 0).then_some(bytes as u64);
         self
     }
 

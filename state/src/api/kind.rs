@@ -184,6 +184,16 @@ impl<T: EntityState> Kind<T> {
         checked.map_err(|problem| Error::new(ErrorKind::Unreadable, format!("{problem:#}")))
     }
 
+    /// Decodes an entity's value from the [feed](crate::feed), and migrates it if it has an older version.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unreadable`] if it has a newer version, or is not of this type.
+    pub fn read(&self, value: &crate::types::feed::Value) -> Result<T, Error> {
+        let state = self.schema.read(value.version, &value.data);
+        state.map_err(|problem| Error::new(ErrorKind::Unreadable, problem.to_string()))
+    }
+
     /// Handles a type of message, which an [`EntityClient`](crate::EntityClient), [`Entity::ask`] or [`Entity::send`] sends.
     ///
     /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that the caller could not decode: messages

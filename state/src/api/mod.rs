@@ -4,6 +4,7 @@ pub(crate) mod client;
 pub(crate) mod collections;
 pub(crate) mod entities;
 pub(crate) mod entity;
+pub mod feed;
 pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod kind;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use funk::ShardId;
 
+use super::notes::{Removed, may_be_entry};
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{Batch, Change, Fence};
 use crate::types::limits::MAX_COMMIT_BYTES;
@@ -17,6 +18,7 @@ struct Unsent {
     changes: BTreeMap<Bytes, Change>,
     /// By key, which determines the shard. An entity can change a row of an index several times in one batch.
     deliveries: BTreeMap<Bytes, (ShardId, Change)>,
+    removed: Removed,
     bytes: usize,
 }
 
@@ -40,6 +42,7 @@ pub(super) struct Batches {
     last_sent: u64,
     /// Only the last takes more changes.
     unsent: VecDeque<Unsent>,
+    pub(super) removed_in_flight: Removed,
 }
 
 impl Batches {
@@ -89,6 +92,16 @@ impl Batches {
     /// The store has accepted the claim, or the batch in flight.
     pub(super) fn acknowledge(&mut self) {
         self.durable = Some(self.last_sent);
+        self.removed_in_flight = Removed::default();
+    }
+
+    /// What the batch has removed to which changes were just appended.
+    pub(super) fn removed(&mut self) -> &mut Removed {
+        &mut self
+            .unsent
+            .back_mut()
+            .expect("changes were appended")
+            .removed
     }
 
     /// Adds changes to one batch, and returns its number.
@@ -103,7 +116,12 @@ impl Batches {
             .map(Change::bytes)
             .sum();
         let fits = |batch: &Unsent| {
-            let replaced = changes.iter().filter_map(|new| batch.changes.get(&new.key));
+            let replaced = changes.iter().filter_map(|new| {
+                batch
+                    .changes
+                    .get(&new.key)
+                    .filter(|old| new.value.is_some() || !may_be_entry(old))
+            });
             batch.bytes + added - replaced.map(Change::bytes).sum::<usize>() <= MAX_COMMIT_BYTES
         };
         if !self.unsent.back().is_some_and(fits) {
@@ -116,8 +134,11 @@ impl Batches {
             batch.bytes -= replaced.map_or(0, |(_, old)| old.bytes());
         }
         for change in changes {
-            let replaced = batch.changes.insert(change.key.clone(), change);
-            batch.bytes -= replaced.map_or(0, |old| old.bytes());
+            let is_deletion = change.value.is_none();
+            match batch.changes.insert(change.key.clone(), change) {
+                Some(old) if is_deletion && may_be_entry(&old) => batch.removed.rows.push(old),
+                replaced => batch.bytes -= replaced.map_or(0, |old| old.bytes()),
+            }
         }
         self.last()
     }
@@ -136,7 +157,9 @@ impl Batches {
         *capacity -= batch.bytes;
         let fence = Fence::new(self.claim.epoch, self.last_sent);
         self.last_sent += 1;
+        self.removed_in_flight = batch.removed;
         Some(Batch {
+            stamp: None,
             shard,
             fence,
             changes: batch.changes.into_values().collect(),
@@ -167,7 +190,11 @@ impl Batches {
         let mut visits = 0;
         for batch in &self.unsent {
             let deliveries = batch.deliveries.values().map(|(_, change)| change);
-            let changes = batch.changes.values().chain(deliveries);
+            let changes = batch
+                .changes
+                .values()
+                .chain(deliveries)
+                .chain(&batch.removed.rows);
             let bytes: usize = changes.map(Change::bytes).sum();
             assert_eq!(batch.bytes, bytes, "a batch's size is out of date");
             visits += batch.changes.len() + batch.deliveries.len();

@@ -9,6 +9,7 @@ use funk::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::format::feed::control::Setting;
 use crate::mutants::{Mutant, mutated};
 
 /// How long a lease in the store lasts after its renewal.
@@ -94,6 +95,9 @@ pub(crate) struct ControlRecord {
     pub(crate) mode: Mode,
     /// How often each running import has renewed its pause of the timers.
     pub(crate) pauses: BTreeMap<u64, u64>,
+    /// It has a row of its own, because earlier releases compare the record with their own encoding of it.
+    #[serde(skip)]
+    pub(crate) feed: Option<Setting>,
 }
 
 impl ControlRecord {
@@ -273,6 +277,7 @@ mod tests {
             takeovers: 5,
             epoch_offset: 6,
             generation: 7,
+            feed: None,
             mode,
             pauses,
         };

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batches::{BatchId, Batches};
 use super::grant::{Deletions, Life};
+use super::notes::dropped;
 use super::rows::consequences;
 use super::{Capacity, Hold, Now, Output, Reset, Shard, Ticket};
 use crate::format::record::{Content, RecordKey};
@@ -25,7 +26,7 @@ pub(super) struct Unsaved {
     /// The size of `rows`.
     pub(super) bytes: usize,
     /// An entity's content before a batch, and what the batch means to subscribers.
-    before: BTreeMap<(RecordKey, BatchId), (Content, Notice)>,
+    pub(super) before: BTreeMap<(RecordKey, BatchId), (Content, Notice)>,
 }
 
 /// What subscribers have to learn of a change.
@@ -176,6 +177,9 @@ impl Shard {
             .catalog
             .deliveries(&hold.key, &old, &Content::default());
         let batch = self.append_with(changes, terms);
+        let removed = self.batches.removed();
+        removed.add_dropped(&hold.key, dropped(old.head(), Content::default().head()));
+        removed.expired.insert(hold.key.clone());
         self.unsaved
             .add_content(batch, &hold.key, old, Notice::Deleted);
     }

@@ -39,6 +39,7 @@ pub(crate) mod inbox;
 mod index;
 mod invariants;
 pub(crate) mod jobs;
+mod notes;
 pub(crate) mod resend;
 pub(crate) mod rows;
 pub(crate) mod schedule;

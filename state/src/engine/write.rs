@@ -220,6 +220,7 @@ impl Shard {
         } else {
             Notice::None
         };
+        let dropped = super::notes::dropped(before, after);
         let mut all = slot.changes(&hold.key);
         all.extend(changes);
         all.extend(
@@ -232,6 +233,7 @@ impl Shard {
         let mut deliveries = self.address(&hold.key, write.edits.sends, now);
         deliveries.extend(write.edits.terms);
         let batch = self.append_with(all, deliveries);
+        self.batches.removed().add_dropped(&hold.key, dropped);
         self.unsaved.add_content(batch, &hold.key, old, notice);
         Ok(())
     }

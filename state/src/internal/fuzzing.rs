@@ -76,6 +76,33 @@ pub fn reencode_position(bytes: &[u8]) -> Option<Vec<u8>> {
     )
 }
 
+/// The body of a frame of the feed. Its header is added here, so that the checksum does not stop the fuzzer.
+pub fn reencode_feed_frame(body: &[u8]) -> Option<Vec<u8>> {
+    use crate::format::feed::{Boundary, Record};
+    let record = |bytes: Vec<u8>| Record {
+        end: Boundary::default().after(&bytes).on(0),
+        time_ms: 0,
+        bytes: bytes.into(),
+    };
+    std::hint::black_box(record(body.to_vec()).rows().is_ok());
+    let header = [body.len() as u32, crc32c::crc32c(body)].map(u32::to_le_bytes);
+    let record = record([&[1], header.as_flattened(), body].concat());
+    for change in record.changes().ok()? {
+        assert!(!change.to_json().contains('\n'), "a change takes one line");
+    }
+    Some(encode(&record.frames().ok()?[0]).into())
+}
+
+/// A position in the feed, before its checksum and Base64.
+pub fn reencode_feed_position(content: &[u8]) -> Option<Vec<u8>> {
+    use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+    let text = BASE64.encode([content, &crc32c::crc32c(content).to_le_bytes()].concat());
+    let again = BASE64
+        .decode(text.parse::<crate::feed::Position>().ok()?.to_string())
+        .ok()?;
+    Some(again.split_last_chunk::<4>()?.0.to_vec())
+}
+
 /// A call to an owner.
 pub fn reencode_call(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(
@@ -134,6 +161,11 @@ pub fn parse_libpq_file(bytes: &[u8]) -> bool {
             service(&String::from_utf8_lossy(bytes), "shop"),
             Ok(Some(_))
         )
+}
+
+/// The name and the content of an object in an archive.
+pub fn reencode_archived(content: &[u8]) -> Option<Vec<u8>> {
+    crate::operator::archive::format::reencode(content).map(Vec::from)
 }
 
 /// The content of a backup file. It is compressed here, so that the checksum does not stop the fuzzer.

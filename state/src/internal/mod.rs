@@ -4,6 +4,7 @@
 
 #[cfg(feature = "http")]
 pub mod blob;
+pub mod feed;
 pub mod fuzzing;
 #[cfg(feature = "http")]
 pub mod rerun;

@@ -157,11 +157,16 @@ impl EntityClient {
         shard: ShardId,
         operation: Operation,
     ) -> Result<Bytes, Error> {
-        let (body, environment, mut failing_since) = (
-            Call::Operate(operation).encode(),
-            Environment::current(),
-            None,
-        );
+        self.send_repeatable(shard, Call::Operate(operation)).await
+    }
+
+    /// Sends a call that may run twice, and retries it through a failover.
+    pub(crate) async fn send_repeatable(
+        &self,
+        shard: ShardId,
+        call: Call<'_>,
+    ) -> Result<Bytes, Error> {
+        let (body, environment, mut failing_since) = (call.encode(), Environment::current(), None);
         loop {
             let error = match self
                 .attempt(

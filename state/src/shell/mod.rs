@@ -5,6 +5,7 @@
 pub(crate) mod custody;
 mod declarations;
 pub(crate) mod execution;
+mod feed;
 mod gateway;
 mod indexes;
 mod inspector;

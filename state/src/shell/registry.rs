@@ -19,6 +19,7 @@ use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::format::rejected::Notice;
 use crate::format::repeat::Rule;
 use crate::types::error::Error;
+use crate::types::feed::{Filter, Page, Start, check_reader_name};
 use crate::types::kind_name::KindName;
 
 /// A running handler of a timer.
@@ -79,6 +80,40 @@ pub(crate) trait Handle: Send + Sync {
     ) -> BoxFuture<'a, Result<Returned, Error>>;
 }
 
+/// A handler of the feed's pages.
+#[derive(Clone)]
+pub(crate) struct ChangeHandler {
+    pub(crate) name: String,
+    pub(crate) filter: Filter,
+    /// Where it begins without a position, and after a gap.
+    pub(crate) start: Start,
+    pub(crate) handle: Arc<HandlePage>,
+}
+
+type HandlePage = dyn Fn(Page) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+type Discover = dyn Fn() -> BoxFuture<'static, Option<Vec<ChangeHandler>>> + Send + Sync;
+
+/// Compares what the program has declared.
+impl PartialEq for ChangeHandler {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.filter == other.filter && self.start == other.start
+    }
+}
+
+impl ChangeHandler {
+    /// Fails unless its name is valid, and neither that of another handler nor the archiver's.
+    pub(crate) fn check_among(&self, others: &[Self]) -> Result<(), Error> {
+        check_reader_name(&self.name)?;
+        match self.name == "archive" || others.iter().any(|other| other.name == self.name) {
+            true => Err(Error::invalid(format!(
+                "the name {:?} belongs to another reader of the feed",
+                self.name
+            ))),
+            false => Ok(()),
+        }
+    }
+}
+
 /// A kind without its type.
 pub(crate) struct Registered {
     pub(crate) name: String,
@@ -112,6 +147,9 @@ pub(crate) struct Schedule {
 /// The kinds of a program.
 #[derive(Default)]
 pub(crate) struct Registry {
+    pub(crate) change_handlers: Vec<ChangeHandler>,
+    /// Asks the proxy's program for its handlers of changes.
+    pub(crate) discover_handlers: Option<Box<Discover>>,
     kinds: BTreeMap<String, Registered>,
     /// How each type of state is read and written. Only the typed API looks inside.
     pub(crate) schemas: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,

@@ -4,6 +4,10 @@ use bytes::Bytes;
 use funk::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
+use crate::types::limits::MAX_NAME_BYTES;
+
+/// The first byte of the key under which a collection is dropped.
+pub(crate) const GARBAGE: u8 = 8;
 /// What a row takes in the log store beside its key and value.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 128;
 
@@ -74,10 +78,23 @@ impl Change {
         Self { key, value, due_ms }
     }
 
-    /// An upper bound of its encoded size.
+    /// An upper bound of its encoded size. That of a dropped collection includes the name, which the feed notes.
     pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + Self::OVERHEAD_BYTES
+        let noted = if self.key.first() == Some(&GARBAGE) {
+            MAX_NAME_BYTES
+        } else {
+            0
+        };
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + Self::OVERHEAD_BYTES + noted
     }
+}
+
+/// What the owner adds to a batch that the feed is to record.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    pub(crate) time_ms: u64,
+    /// Encoded notes (rule H7).
+    pub(crate) notes: Bytes,
 }
 
 /// Changes of one shard, each key at most once. All are applied or none.
@@ -97,6 +114,8 @@ pub struct Batch {
     /// Serde skips this field, so that the encoding of a batch stays the same.
     #[serde(skip)]
     pub deliveries: Vec<(ShardId, Change)>,
+    #[serde(skip)]
+    pub(crate) stamp: Option<Stamp>,
 }
 
 impl Batch {
@@ -107,6 +126,7 @@ impl Batch {
             fence,
             changes,
             deliveries: Vec::new(),
+            stamp: None,
         }
     }
 

@@ -37,7 +37,7 @@ pub struct Swap {
     pub(crate) rows: Vec<Row>,
 }
 
-pub trait Control: Send + Sync {
+pub trait Control: super::feed::FeedStore {
     /// Like `Store::open`. Only with `may_create` does it prepare an empty store.
     fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, may_create: bool) -> Pending<'a, ()>;
 

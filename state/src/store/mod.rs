@@ -7,6 +7,7 @@ pub(crate) mod batch;
 pub mod conformance;
 pub(crate) mod control;
 pub(crate) mod disk;
+pub(crate) mod feed;
 pub(crate) mod log;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;

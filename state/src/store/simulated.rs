@@ -10,6 +10,7 @@ use funk::ShardId;
 use funk::runtime::Environment;
 
 use super::control::{Control, Inspection, Position, Row, SHARD, Snapshot, Swap};
+use super::feed::{Bounds, FeedStore, Stored};
 use super::table::{Table, View, batch_rows, swap_rows};
 use super::{Batch, Fence, Pending, Scan, Scanned, Store, StoreError, other_cluster};
 use crate::lock;
@@ -152,9 +153,9 @@ impl SimulatedStore {
         lock(&self.shared).loads
     }
 
-    /// The memory that the stored keys and values take, in bytes.
+    /// The memory that the stored keys and values take, in bytes, without the feed.
     pub fn bytes(&self) -> usize {
-        lock(&self.shared).content.table.totals.bytes as usize
+        lock(&self.shared).content.table.limited_totals().bytes as usize
     }
 
     async fn check_reachable(&self) -> Result<(), StoreError> {
@@ -274,6 +275,30 @@ impl Store for SimulatedStore {
     ) -> Pending<'a, Vec<Bytes>> {
         let after = after.to_vec();
         self.request(move |content| content.table.list(shard, &after, limit).in_memory())
+    }
+}
+
+impl FeedStore for SimulatedStore {
+    fn peek(&self) -> Pending<'_, Bounds> {
+        self.request(|content| content.table.feed_bounds())
+    }
+
+    fn publish(&self) -> Pending<'_, Bounds> {
+        self.peek()
+    }
+
+    fn records(&self, offsets: std::ops::Range<u64>) -> Pending<'_, Vec<Stored>> {
+        self.request(|content| content.table.records(offsets).in_memory())
+    }
+
+    fn trim(&self, until: u64) -> Pending<'_, bool> {
+        self.request(move |Content { table, .. }| {
+            table.trim(&table.plan_trim(until).in_memory(), Default::default())
+        })
+    }
+
+    fn rows(&self, after: Position, bytes: usize) -> Pending<'_, Vec<Row>> {
+        self.request(move |content| content.table.view().page(&after, bytes).in_memory())
     }
 }
 

@@ -70,6 +70,16 @@ pub const MAX_DECLARED_INDEXES: usize = 256;
 pub const MAX_INDEX_KEY_BYTES: usize = 1_700;
 /// Maximum number of entries in a page of a query.
 pub const MAX_PAGE_KEYS: usize = 1_000;
+/// Maximum number of changes in a page of the feed.
+pub const MAX_PAGE_CHANGES: usize = 1_000;
+/// How long a handler of changes may take for one page.
+pub const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of readers of the feed that have a stored position.
+pub const MAX_READERS: usize = 64;
+/// Maximum length of the name of such a reader, in bytes.
+pub const MAX_READER_NAME_BYTES: usize = 64;
+/// Highest retention of the feed in a log store without a data directory, in bytes. It must fit a snapshot beside the entities.
+pub const MAX_MEMORY_FEED_BYTES: u64 = 64 << 20;
 /// The highest limit up to which a query can count.
 pub const MAX_COUNT: usize = 100_000;
 /// Maximum number of jobs of one entity.

@@ -2,6 +2,7 @@
 
 pub(crate) mod cron;
 pub(crate) mod error;
+pub(crate) mod feed;
 pub(crate) mod ids;
 pub(crate) mod index_status;
 pub(crate) mod items;

@@ -44,7 +44,7 @@ fn needed_for_call(call: &Call<'_>) -> Certificate {
         Call::Ask { .. } => Certificate::Client,
         Call::Probe(..) | Call::Get(..) | Call::Put(..) | Call::Page(..) => Certificate::Operator,
         Call::Index(..) | Call::JobOutcome { .. } => Certificate::Operator,
-        Call::Operate(..) | Call::FailingTimers(..) => Certificate::Operator,
+        Call::Feed(..) | Call::Operate(..) | Call::FailingTimers(..) => Certificate::Operator,
         Call::Inspect(..) | Call::Wake(..) | Call::Follow(..) => Certificate::Operator,
     }
 }

@@ -4,6 +4,7 @@
 mod access_tests;
 pub(crate) mod call_ids;
 pub(crate) mod causes;
+pub(crate) mod feed;
 pub(crate) mod index;
 pub(crate) mod message;
 
@@ -124,6 +125,8 @@ pub(crate) enum Call<'a> {
         job: String,
         wait: std::time::Duration,
     },
+    /// Addressed to a shard. Since protocol version 7.
+    Feed(feed::FeedCall),
 }
 
 /// The content of a record, or why it cannot be read.
@@ -195,6 +198,8 @@ pub(crate) enum Operation {
         node: funk::NodeId,
         id: u64,
     },
+    /// Like `FinishRestore`, into a suspension. Without a generation it responds with nothing, which shows that the owner has this step.
+    FinishSuspended(Option<u64>),
 }
 
 pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";

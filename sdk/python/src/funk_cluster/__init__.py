@@ -1,6 +1,7 @@
 """Durable state for programs behind `funk proxy --state`. The modules `fastapi`, `asgi` and `wsgi` give a request its entity."""
 
 from ._calls import CallError
+from ._changes import Change, ChangePage
 from ._client import AsyncClient, Client
 from ._collections import AsyncLog, AsyncMap, Entry, Log, LogEnded, LogTrimmed, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
@@ -23,6 +24,8 @@ __all__ = [
     "AsyncSnapshot",
     "Call",
     "CallError",
+    "Change",
+    "ChangePage",
     "Client",
     "Entity",
     "Entry",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
 from ._calls import OutgoingCall
+from ._changes import ChangePage, Reader, readers_of
 from ._keys import Convert, Key, key_text
 from ._messages import Call
 from ._outcomes import await_result
@@ -29,7 +30,7 @@ Handler = Callable[..., Any]
 
 DEFAULT_KIND = "proxy"
 # The parameters of the handlers that have no optional one.
-PARAMETERS = {"message": ("entity", "message"), "rejection": ("entity", "message", "rejection"), "failure": ("job", "reason")}
+PARAMETERS = {"message": ("entity", "message"), "rejection": ("entity", "message", "rejection"), "failure": ("job", "reason"), "page": ("page",)}
 
 
 class Kind(Generic[V_co]):
@@ -61,6 +62,7 @@ class Kind(Generic[V_co]):
         self._messages: dict[str, type] = {}
         self._rejections: dict[str, type] = {}
         self._indexes: dict[str, Index] = {}
+        self._readers: dict[str, Reader] = {}
 
     def __repr__(self) -> str:
         return f"Kind({self.name!r})"
@@ -103,6 +105,26 @@ class Kind(Generic[V_co]):
     def on_job_failed(self, handler: Handler) -> Handler:
         """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
         return self._registrar("failure", "of a job")(handler)
+
+    def on_changes(self, name: str, *, state: bool = True) -> Callable[[Callable[[ChangePage[V_co]], T]], Callable[..., T]]:
+        """Registers `handler(page)`, which gets all changes of this kind in order, at least once, on one node at a time. The proxy needs `--feed`.
+
+        The cluster stores its position under `name`. It begins with the present state, or with `state=False` with the oldest change in the feed.
+        Register one function under one name with several kinds to get their changes in one order.
+        """
+        if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name) or name == "archive":
+            raise ValueError(f"the name of a handler of changes has 1 to 64 letters, digits, '_' and '-', and is not 'archive', unlike {name!r}")
+
+        def register(handler: Callable[..., T]) -> Callable[..., T]:
+            _check_parameters(handler, "page")
+            if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+                raise TypeError("a handler of changes cannot use `yield`")
+            if name in self._readers:
+                raise ValueError(f"{self} already has a handler of changes called {name}")
+            self._readers[name] = Reader(handler, state)
+            return handler
+
+        return register
 
     def schedule(self, key: Key, timer: str, *, every: Duration | None = None, cron: str | None = None, zone: str = "UTC") -> None:
         """Sets a repeating timer of one entity as soon as the cluster serves. Call it at the program's start, after its handler is registered.
@@ -276,4 +298,5 @@ def by_name(kinds: Iterable[Kind]) -> dict[str, Kind]:
     for kind in kinds:
         if found.setdefault(kind.name, kind) is not kind:
             raise ValueError(f"two kinds are called {kind.name}")
+    readers_of(found)
     return found

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from contextlib import suppress
 from typing import Any
 
-from . import _posted, _running
+from . import _posted, _readers, _running
 from ._caller import Refused
 from ._collections import LogEnded
 from ._entity import AsyncEntity, Entity
@@ -53,6 +53,11 @@ class FunkMiddleware:
         current_request.set(scope)
         path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
         if session is None:
+            if _readers.is_posted(path, header):
+                if (body := await _read_body(receive)) is not None:
+                    reply = await until_stopped(_readers.handle(self._kinds, header, body), _disconnect(receive), lambda: None)
+                    await _reply(reply or _posted.Reply(503, b"the program is shutting down"), send)
+                return
             if routes := _posted.declared_routes(scope.get("app", self.app), path, header):
                 return await _reply(routes, send)
             return await self.app(scope, receive, send)
@@ -155,12 +160,19 @@ class FunkMiddleware:
                     await session.arun(session.end("rollback"))
 
 
-async def _handle(session: Session, header: Callable[[str], str], receive: Receive, send: Send) -> None:
+async def _read_body(receive: Receive) -> bytes | None:
+    """None if the proxy has disconnected."""
     body, has_more = b"", True
     while has_more:
         if (message := await receive())["type"] == "http.disconnect":
-            return
+            return None
         body, has_more = body + message.get("body", b""), message.get("more_body", False)
+    return body
+
+
+async def _handle(session: Session, header: Callable[[str], str], receive: Receive, send: Send) -> None:
+    if (body := await _read_body(receive)) is None:
+        return
     work = _posted.handle(session, header, body)
     reply = await (until_stopped(work, _disconnect(receive), session.stop) if session.caller == "job" else work)
     await _reply(reply or _posted.STOPPED, send)

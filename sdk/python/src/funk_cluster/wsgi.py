@@ -6,7 +6,7 @@ from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from . import _posted, _running, _wire
+from . import _posted, _readers, _running, _wire
 from ._caller import Refused
 from ._entity import Entity
 from ._kind import Kind, by_name
@@ -45,6 +45,8 @@ class FunkMiddleware:
         current_request.set(environ)
         path = environ.get("PATH_INFO", "")
         if session is None:
+            if _readers.is_posted(path, header):
+                return _reply(spawn(_readers.handle(self._kinds, header, _read_body(environ))).result(), start_response)
             routes = _posted.declared_routes(self.app, path, header)
             return _reply(routes, start_response) if routes else self.app(environ, start_response)
         if _posted.is_posted(session, path):

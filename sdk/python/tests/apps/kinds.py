@@ -8,7 +8,7 @@ from typing import Any
 
 import payments
 import processes
-from funk_cluster import AsyncEntity, Entity, FunkError, Kind, message
+from funk_cluster import AsyncEntity, ChangePage, Entity, FunkError, Kind, message
 from funk_cluster._tasks import Shutdown
 from opentelemetry import trace
 
@@ -62,7 +62,9 @@ carts = Kind("cart", Cart, version=2, migrate=from_v1)
 stock = Kind("stock", int)
 notes = Kind("note")
 unregistered = Kind("unregistered")
-KINDS = [carts, stock, notes, *payments.KINDS, *processes.KINDS]
+lists = Kind("list", Cart, version=2, migrate=from_v1)
+failed_pages: list[object] = []
+KINDS = [carts, stock, notes, lists, *payments.KINDS, *processes.KINDS]
 
 
 @unregistered.on(Note)
@@ -70,6 +72,20 @@ KINDS = [carts, stock, notes, *payments.KINDS, *processes.KINDS]
 async def note(entity: AsyncEntity, note: Note) -> None:
     """Records what happens outside a transaction."""
     entity.log("notes", str).append(note.text)
+
+
+@lists.on_changes("notes", state=False)
+def note_changes(page: ChangePage[Cart]) -> None:
+    if not failed_pages:
+        failed_pages.append(page)
+        raise RuntimeError("deliberate")
+    for change in page.changes:
+        text = str(change.value)
+        if change.type == "row":
+            text = f"{change.collection} {change.item} {change.read(int, version=2, migrate=from_v1)}"
+        elif change.type == "entry":
+            text = f"{change.collection} {change.index} {change.read(bytes)!r}"
+        notes.call_sync(change.key, Note(f"{change.type} {text}"), idempotency_key=change.position)
 
 
 @stock.on(Reserve)

@@ -3,6 +3,7 @@
 mod backups;
 mod callers;
 mod drills;
+mod feed;
 mod handlers;
 mod plan;
 mod probes;
@@ -66,6 +67,10 @@ pub(super) struct EntityRecord {
     proxied: proxied::Observations,
     rooms: rooms::Observations,
     shop: shop::Observations,
+    /// Whether a restore has begun, which ends the feed's timeline.
+    has_restored: bool,
+    /// Set before the drills, some of which lose commits on purpose.
+    is_feed_judged: bool,
     /// The export that was imported under load.
     imported_file: String,
 }
@@ -75,6 +80,7 @@ pub(super) struct Workload {
     plan: EntityPlan,
     shared: Shared,
     shop: Option<shop::Shop>,
+    feed: Option<Arc<feed::Copies>>,
     /// Each node's connection to the external store.
     pub(super) connections: Vec<SimulatedStore>,
     /// Of each node's latest incarnation.
@@ -98,6 +104,9 @@ impl Workload {
             plan,
             shared: shared.clone(),
             shop,
+            feed: plan
+                .feed_bytes
+                .map(|bytes| feed::Copies::new(shared, bytes)),
             connections: (0..nodes)
                 .filter_map(|_| Some(store.as_ref()?.connect()))
                 .collect(),
@@ -119,6 +128,10 @@ impl Workload {
             Some(shop) => shop.add_kinds(entities, node),
             None => entities,
         };
+        let entities = match self.feed.clone() {
+            Some(copies) => copies.add_handler(entities),
+            None => entities,
+        };
         match self.plan.store {
             Store::Log => entities,
             Store::SmallLog => entities.log_limit(SMALL_LOG_LIMIT_BYTES),
@@ -128,6 +141,10 @@ impl Workload {
     }
 
     pub(super) fn install(self: &Arc<Self>, builder: Builder, node: usize) -> Builder {
+        let builder = match self.feed.clone() {
+            Some(copies) => builder.on_start(move |cluster| copies.follow(cluster)),
+            None => builder,
+        };
         lock(&self.installed)[node]
             .insert(self.build(node))
             .install(builder)
@@ -185,6 +202,7 @@ impl World {
                 format!("not within {bound:?}: the entities clear their backlog")
             })?;
             self.shared.lock().entities.proxied.is_over = true;
+            self.check_feed()?;
             self.restore_under_load()?;
             self.import_under_load()?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
@@ -222,6 +240,8 @@ impl World {
             self.judge_rooms()?;
         }
         self.judge_shop()?;
+        self.check_feed()?;
+        self.shared.lock().entities.is_feed_judged = true;
         let changes = self.shared.lock().entities.ledger.finish();
         let changes = changes.map_err(|violation| self.failure(violation))?;
         self.shared

@@ -119,6 +119,9 @@ pub struct EntityPlan {
     /// A disk that is nearly full.
     #[serde(default)]
     pub crowded_disk: Option<CrowdedDisk>,
+    /// The retention of the feed, if it is on.
+    #[serde(default)]
+    pub feed_bytes: Option<usize>,
     /// What ends the run.
     pub drill: Option<Drill>,
 }
@@ -138,6 +141,7 @@ impl EntityPlan {
         };
         let has_shop = store != Store::SmallLog && seed / SHOP_PERIOD % 2 == 1;
         let has_only_pauses = seed % 5 == 3;
+        let has_crowded_disk = store.faults().is_none() && !has_only_pauses && seed % 3 == 1;
         Self {
             store,
             keys: random.pick(&[2, 4, 12]),
@@ -175,8 +179,13 @@ impl EntityPlan {
                 && drill.is_none()
                 && seed % 3 != 1,
             migrates_format: seed % 3 == 2,
-            crowded_disk: (store.faults().is_none() && !has_only_pauses && seed % 3 == 1)
-                .then(|| CrowdedDisk::of(seed)),
+            crowded_disk: has_crowded_disk.then(|| CrowdedDisk::of(seed)),
+            // A crowded disk has no room for a feed. The small retention is trimmed, and a reader may fall behind it.
+            feed_bytes: match seed % 11 {
+                6 | 7 if !has_crowded_disk => Some(512 << 10),
+                8.. if !has_crowded_disk => Some(64 << 20),
+                _ => None,
+            },
             drill,
         }
     }

@@ -11,6 +11,7 @@ use super::{CONDITION, Custody, Standing, TAG};
 use crate::engine::custody::{
     ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
 };
+use crate::format::feed::control::SETTING_KEY;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{Control, KEY, SHARD, START, Swap};
@@ -98,13 +99,18 @@ pub(super) async fn read(
         lacks_commit,
         ..Found::default()
     };
+    let mut feed = None;
     for (key, value) in inspection.rows {
         match key.strip_prefix(&KEY[..]) {
+            _ if key == SETTING_KEY => feed = Some(decode(&value).ok_or_else(unreadable)?),
             Some([]) => found.record = Some(decode(&value).ok_or_else(unreadable)?),
             holder => found
                 .leases
                 .extend(holder.and_then(decode).zip(decode(&value))),
         }
+    }
+    if let Some(record) = &mut found.record {
+        record.feed = feed;
     }
     Ok(found)
 }
@@ -112,11 +118,18 @@ pub(super) async fn read(
 /// Replaces the record if it is still the one that was found.
 pub(super) fn replacement(found: &Found, new: &mut ControlRecord) -> Swap {
     new.revision += u64::from(found.record.as_ref() != Some(new));
+    let has_new_feed = found.record.as_ref().and_then(|old| old.feed) != new.feed;
+    let feed = has_new_feed.then(|| {
+        (
+            SHARD,
+            Change::new(SETTING_KEY, new.feed.as_ref().map(encode), None),
+        )
+    });
     Swap {
         key: KEY,
         old: found.record.as_ref().map(encode),
         new: encode(new),
-        rows: Vec::new(),
+        rows: Vec::from_iter(feed),
     }
 }
 
@@ -377,7 +390,7 @@ impl Custody {
     }
 
     /// Changes the control record of the store that this node has been admitted to.
-    pub(super) async fn amend(
+    pub(crate) async fn amend(
         &self,
         edit: impl Fn(&mut ControlRecord) -> Result<(), Error>,
     ) -> Result<Mark, Error> {
@@ -399,7 +412,7 @@ impl Custody {
     }
 
     /// The current record, if the store is this cluster's.
-    pub(super) async fn admitted_record(&self) -> Result<Found, Error> {
+    pub(crate) async fn admitted_record(&self) -> Result<Found, Error> {
         let check = async {
             self.gateway.open_and_refresh().await?;
             self.check(false).await

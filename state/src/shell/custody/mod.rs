@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | this one | the node's [`Standing`], and the task that keeps it current |
 //! | [`check`] | one check of the store, and changes of its control record |
+//! | [`feed`] | whether commits are recorded, and in which timeline |
 //! | [`operations`] | suspensions, backups and restores |
 
 mod check;
+pub(crate) mod feed;
 pub(super) mod operations;
 
 use std::collections::BTreeMap;
@@ -126,6 +128,8 @@ pub(crate) struct Custody {
     pub(super) standing: watch::Sender<Standing>,
     /// A copy for requests.
     is_suspended: AtomicBool,
+    /// A copy for commits. It stays while the store is rejected, because a last batch may still reach it.
+    is_recording: AtomicBool,
     /// Held during a commit, and shared by running timers, so that an operation can wait for them (rule O4).
     pub(super) committing: sync::Mutex<()>,
     pub(super) firing: sync::RwLock<()>,
@@ -148,6 +152,7 @@ impl Custody {
             shards,
             standing: Default::default(),
             is_suspended: Default::default(),
+            is_recording: Default::default(),
             committing: Default::default(),
             firing: Default::default(),
             working: Default::default(),
@@ -250,6 +255,12 @@ impl Custody {
             .record()
             .is_some_and(|record| matches!(record.mode, Mode::Suspended(_)));
         self.is_suspended.store(is_suspended, SeqCst);
+        if let Some(record) = new.record() {
+            self.is_recording.store(
+                record.feed.is_some_and(|feed| feed.retention_bytes > 0),
+                SeqCst,
+            );
+        }
         self.standing.send_replace(new.clone());
         if old != Standing::Unchecked && old.cache_key() != new.cache_key() {
             self.shards.discard_caches();

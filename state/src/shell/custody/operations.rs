@@ -190,13 +190,24 @@ impl Operations {
             Operation::FinishRestore { generation } => {
                 self.advance(generation, Mode::Loading, Mode::Active).await
             }
+            Operation::FinishSuspended(None) => return Ok(Bytes::new()),
+            Operation::FinishSuspended(Some(generation)) => {
+                let mode = match mutated(Mutant::RestoreIgnoresSuspension) {
+                    true => Mode::Active,
+                    false => Mode::Suspended(generation),
+                };
+                self.advance(generation, Mode::Loading, mode).await
+            }
             Operation::FreeLog(origin) => {
                 let replaced = match self.gateway.unused_replica() {
                     Some(replica) if self.custody.admitted_record().await.is_ok() => Some(replica),
                     _ => None,
                 };
                 let deleted = match replaced.zip(self.log_of(&origin).await?) {
-                    Some((replica, found)) => self.delete_rows(replica, &found).await?,
+                    Some((replica, found)) => match self.delete_rows(replica, &found).await? {
+                        0 => self.ask_store(replica.trim(u64::MAX)).await?.into(),
+                        deleted => deleted,
+                    },
                     None => 0,
                 };
                 return Ok(encode(&deleted));
@@ -220,10 +231,15 @@ impl Operations {
                 format!("{} does not follow: {reason}", self.node.name()),
             ));
         }
-        if self.custody.standing.borrow().pause().is_none() {
+        if self.custody.standing.borrow().pause().is_some() {
+            drop(self.custody.firing.write().await);
+        } else if self
+            .custody
+            .feed_setting()
+            .is_none_or(|feed| feed.start.is_some())
+        {
             return Ok(());
         }
-        drop(self.custody.firing.write().await);
         if self.custody.standing.borrow().halts_all() {
             drop(self.custody.working.write().await);
         }

@@ -59,6 +59,11 @@ impl Gateway {
         self.check_version("rejections of messages", since::WORKFLOWS)
     }
 
+    /// Fails unless all nodes can record commits in the feed, which came with the same version.
+    pub(crate) fn check_feed(&self) -> Result<(), Error> {
+        self.check_version("the feed and the archive", since::WORKFLOWS)
+    }
+
     pub(crate) fn has_workflows(&self) -> bool {
         self.check_workflows().is_ok()
     }

@@ -10,6 +10,7 @@ use super::Inspector;
 use crate::engine::Access;
 use crate::engine::jobs::JobRecord;
 use crate::engine::rows::{ONLY, Row};
+use crate::format::feed::changes::TRACES;
 use crate::format::head::Head;
 use crate::format::key_type::KeyType;
 use crate::format::keys::{last_number, prefixed};
@@ -29,9 +30,6 @@ use crate::wire::{Discarded, Import, Inspect, JobReport, encode};
 const ROWS_PER_PAGE: usize = 128;
 /// So many of the longest keys fit one commit.
 const DISCARDS_PER_COMMIT: usize = 512;
-
-/// The map in which the proxy keeps the trace context of each job (`proxy/src/state/trace.rs`).
-const TRACES: &str = "funk.traces";
 
 /// Whether an operator's scan of these keys must wait for what other shards have written to them.
 fn needs_barrier(key_type: KeyType) -> bool {

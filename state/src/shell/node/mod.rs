@@ -24,6 +24,7 @@ pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) awaits_restore: bool,
+    pub(crate) feed_bytes: Option<u64>,
     pub(crate) idle_timeout: Duration,
     pub(crate) memory_budget: Option<usize>,
     pub(crate) keep_idempotency_keys: Duration,

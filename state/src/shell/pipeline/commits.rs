@@ -6,9 +6,9 @@ use funk::ShardId;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::{MAX_BACKOFF, MIN_BACKOFF, Pipeline, SHARDS_PER_REQUEST, fill};
-use crate::engine::Committed;
 use crate::engine::resend::{Next, Resend};
 use crate::engine::schedule::Input;
+use crate::engine::{Committed, Shard};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::each;
@@ -25,7 +25,7 @@ struct Commit {
 
 impl Commit {
     /// Adds the next batch of each shard. Leaves the shards in the list whose batch does not fit.
-    fn add(&mut self, ready: &mut Vec<Arc<SharedShard>>) {
+    fn add(&mut self, ready: &mut Vec<Arc<SharedShard>>, pipeline: &Pipeline) {
         let (writes, earlier) = (
             self.batches.iter().flat_map(Batch::writes),
             self.batches.len(),
@@ -33,7 +33,12 @@ impl Commit {
         let used = writes.map(|(_, change)| change.bytes()).sum();
         let mut capacity = MAX_COMMIT_BYTES.saturating_sub(used);
         for shard in std::mem::take(ready) {
-            match shard.step(|shard| (shard.take_batch(&mut capacity), shard.has_batch())) {
+            match shard.step(|shard| {
+                (
+                    pipeline.take_stamped(shard, &mut capacity),
+                    shard.has_batch(),
+                )
+            }) {
                 (Some(batch), _) => {
                     self.batches.push(batch);
                     self.senders.push((shard, Resend::default()));
@@ -67,13 +72,14 @@ impl Pipeline {
         self: Arc<Self>,
         mut queue: UnboundedReceiver<Arc<SharedShard>>,
     ) {
-        let mut ready = Vec::new();
+        let mut ready = fill(Vec::new(), &mut queue, SHARDS_PER_REQUEST).await;
+        self.custody.await_timeline().await;
         loop {
             ready = fill(ready, &mut queue, SHARDS_PER_REQUEST).await;
             // Until each shard knows the outcome of its batch, or needs a claim (rule O4).
             let _committing = self.custody.committing.lock().await;
             let (mut commit, mut backoff) = (Commit::default(), MIN_BACKOFF);
-            commit.add(&mut ready);
+            commit.add(&mut ready, &self);
             while !commit.batches.is_empty() {
                 let outcomes = self.send_commit(&mut commit).await;
                 self.report_outcomes(&mut commit, outcomes);
@@ -86,9 +92,18 @@ impl Pipeline {
                     let limit = SHARDS_PER_REQUEST - commit.batches.len();
                     ready = fill(ready, &mut queue, limit).await;
                 }
-                commit.add(&mut ready);
+                commit.add(&mut ready, &self);
             }
         }
+    }
+
+    /// Reads the feed's setting after the batch exists, so it is at least the one that the shard's claim has found (rule H4).
+    fn take_stamped(&self, shard: &mut Shard, capacity: &mut usize) -> Option<Batch> {
+        let mut batch = shard.take_batch(capacity)?;
+        if self.custody.is_recording() {
+            shard.stamp(&mut batch, self.node.now_ms());
+        }
+        Some(batch)
     }
 
     /// Keeps the batches that are to be sent again.

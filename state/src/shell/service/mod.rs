@@ -17,6 +17,7 @@ use super::custody::Custody;
 use super::custody::operations::Operations;
 use super::declarations::Declarations;
 use super::execution::{Request, Returned};
+use super::feed::Feed;
 use super::gateway::Gateway;
 use super::indexes::Indexes;
 use super::inspector::Inspector;
@@ -94,6 +95,7 @@ pub(crate) struct Server {
     pipeline: Arc<Pipeline>,
     scheduler: Arc<Scheduler>,
     indexes: Arc<Indexes>,
+    feed: Arc<Feed>,
     monitor: Arc<Monitor>,
     inspector: Inspector,
     operations: Operations,
@@ -132,6 +134,7 @@ impl Server {
         Self {
             monitor: Arc::new(Monitor::new(&shell, &scheduler, &indexes)),
             indexes,
+            feed: Arc::new(Feed::new(&shell)),
             inspector: Inspector::new(&shell, &scheduler),
             queues: Mutex::new(Some(queues)),
             shell,
@@ -166,6 +169,8 @@ impl Server {
             Box::pin(self.monitor.clone().report()),
             Box::pin(self.indexes.clone().maintain_indexes()),
             Box::pin(schedules::set_all(shell.clone())),
+            Box::pin(self.feed.clone().maintain_feed()),
+            Box::pin(self.feed.clone().run_handlers(shell.kinds.clone())),
         ];
         for task in tasks.into_iter().chain(store_task) {
             let ended = cluster.ended();
@@ -214,6 +219,7 @@ impl Server {
                 message,
                 Call::Page(_)
                     | Call::Operate(_)
+                    | Call::Feed(_)
                     | Call::FailingTimers(_)
                     | Call::Index(_)
                     | Call::Wake(_)
@@ -239,6 +245,7 @@ impl Server {
                 Box::pin(self.inspector.inspect(owned, &call.key, inspect)).await
             }
             Call::Index(index) => Box::pin(self.indexes.serve_index(owned, index)).await,
+            Call::Feed(read) => Box::pin(self.feed.serve_reader(&call.guard, read)).await,
             Call::JobOutcome { kind, job, wait } => {
                 self.shell.kinds.by_name(&kind)?;
                 let entity = RecordKey::checked(&kind, &call.key)?;

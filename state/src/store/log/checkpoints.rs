@@ -114,7 +114,7 @@ impl LogStore {
         let has_file = volume.is_durable() && table.base().disk.is_some();
         self.0
             .space
-            .record(&table.totals, has_file || volume.wants_file());
+            .record(&table.limited_totals(), has_file || volume.wants_file());
         if self.is_checkpoint_due(table, &volume) {
             volume.request_checkpoint();
         }

@@ -54,7 +54,7 @@ fn check(volume: &Volume, needed: u64, log_end: u64) -> io::Result<Option<Stored
     let table = volume
         .open()?
         .map(|file| Table::on(Database::check(Arc::new(file))?));
-    let totals = table.transpose()?.unwrap_or_default().totals;
+    let totals = table.transpose()?.unwrap_or_default().limited_totals();
     check_not_behind(volume, totals.end, needed)?;
     check_not_ahead(volume, &totals, log_end)?;
     Ok(totals.end.checked_sub(1).map(|last| StoredEntities {

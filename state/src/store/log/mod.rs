@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`entry`] | the encoding of entries and snapshots |
 //! | [`replica`] | applies entries and snapshots |
+//! | [`feed`] | reads and trims the feed |
 //! | [`checkpoints`] | writes the changes to the file |
 //! | [`unapplied`] | commits that return before they are applied here, and the reads that must wait for them |
 //! | [`update`], [`transfer`] | bring the table to a member: in place, or as a new file |
@@ -19,6 +20,7 @@
 mod checkpoints;
 mod compaction;
 mod entry;
+mod feed;
 mod hold;
 pub(crate) mod inspect;
 pub(crate) mod members;

@@ -55,9 +55,13 @@ impl LogStore {
     /// The caller has held `file_end` since it began to read `known`.
     fn apply_entry(&self, entry: Entry<'_>, known: Known, index: LogIndex) -> Bytes {
         let mut table = lock(&self.0.table);
+        let feed_end = table.feed_bounds().end.offset;
         let results = match &entry {
             Entry::Claim(claims) => table.claim(claims),
-            Entry::Commit(batches) | Entry::Deliver(batches, _) => table.commit(batches, known),
+            Entry::Commit(batches) | Entry::Deliver(batches, _) | Entry::Record(batches, ..) => {
+                table.commit(batches, known)
+            }
+            Entry::Trim(boundaries) => vec![table.trim(boundaries, known)],
             Entry::Swap(swap) => vec![table.swap(swap.clone(), known)],
         };
         let was_partial = table.partial().is_some();
@@ -67,10 +71,14 @@ impl LogStore {
             // The checkpoint removes the directory's mark.
             self.volume().request_checkpoint();
         }
-        self.0.watchers.record(&entry, &results);
+        self.0
+            .watchers
+            .record(&entry, &results, feed_end..table.feed_bounds().end.offset);
         self.publish(&table);
         drop(table);
-        if let (Entry::Deliver(batches, _), Some(notify)) = (&entry, self.0.on_delivery.get()) {
+        if let (Entry::Deliver(batches, _) | Entry::Record(batches, ..), Some(notify)) =
+            (&entry, self.0.on_delivery.get())
+        {
             notify(batches);
         }
         results.into_iter().map(u8::from).collect()
@@ -130,7 +138,7 @@ impl ExtensionState for LogStore {
             self.volume().remove()?;
             self.replace_table(Table::default());
         }
-        let known = lock(&self.0.table).known(entry.rows());
+        let known = entry.known(&lock(&self.0.table));
         let known = known
             .finish()
             .inspect_err(|error| self.volume().fail(error))?;
@@ -145,7 +153,7 @@ impl ExtensionState for LogStore {
         {
             return None;
         }
-        let known = table.known(entry.rows());
+        let known = entry.known(&table);
         drop(table);
         let is_in_memory = !known.blocks || mutated(Mutant::InlineApplyReadsDisk);
         is_in_memory.then(|| self.apply_entry(entry, known.in_memory(), applied.index))

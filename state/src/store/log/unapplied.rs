@@ -26,6 +26,8 @@ const IMMEDIATE_AFTER_READ: u32 = 8;
 pub(super) enum Scope<'a> {
     Rows(&'a [(ShardId, Bytes)]),
     All,
+    /// Only what the table has applied. The caller has had a barrier.
+    Applied,
 }
 
 #[derive(Default)]
@@ -74,6 +76,7 @@ impl Unapplied {
                 rows.iter().map(|(shard, key)| hash(*shard, key)),
             )),
             Scope::All => None,
+            Scope::Applied => return None,
         };
         let missing = self.commits.iter().filter(|(_, written)| match &wanted {
             Some(rows) => {

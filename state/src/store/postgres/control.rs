@@ -39,7 +39,7 @@ const BEGIN: &str = "
     SELECT FROM {schema}.funk_state LIMIT 1";
 
 /// `length` does not read a large value. 64 is the overhead of `Change::bytes`.
-const PAGE: &str = "
+pub(super) const PAGE: &str = "
     SELECT shard, key, value, due_ms FROM (
         SELECT *, sum(length(key) + length(value) + 64) OVER (ORDER BY shard, key ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS earlier
         FROM (SELECT * FROM {schema}.funk_state WHERE (shard, key) > ($1, $2) ORDER BY shard, key LIMIT $3) following) sized
@@ -57,6 +57,14 @@ fn position(row: &tokio_postgres::Row) -> Result<Position, StoreError> {
         ShardId(column::<i32>(row, 0)? as u32),
         Bytes::copy_from_slice(column(row, 1)?),
     ))
+}
+
+/// A row of the result of [`PAGE`].
+pub(super) fn paged_row(row: &tokio_postgres::Row) -> Result<Row, StoreError> {
+    let (shard, key) = position(row)?;
+    let value = Bytes::copy_from_slice(column(row, 2)?);
+    let due_ms = column::<Option<i64>>(row, 3)?.map(|due| due as u64);
+    Ok((shard, Change::new(key, Some(value), due_ms)))
 }
 
 impl Control for PostgresStore {
@@ -175,20 +183,8 @@ impl Snapshot for Transaction {
                 .client()
                 .query_typed(&self.page, &parameters)
                 .await;
-            let read = |row| {
-                let ((shard, key), value) =
-                    (position(row)?, Bytes::copy_from_slice(column(row, 2)?));
-                Ok((
-                    shard,
-                    Change::new(
-                        key,
-                        Some(value),
-                        column::<Option<i64>>(row, 3)?.map(|due| due as u64),
-                    ),
-                ))
-            };
             let rows = rows.map_err(|error| StoreError::NotApplied(describe(&error)))?;
-            rows.iter().map(read).collect()
+            rows.iter().map(paged_row).collect()
         })
     }
 }

@@ -3,6 +3,7 @@
 mod cancel;
 mod connect;
 mod control;
+mod feed;
 pub(crate) mod files;
 mod pool;
 mod scan;
@@ -263,7 +264,8 @@ impl Store for PostgresStore {
                 (&due, Type::INT8_ARRAY),
                 (&origins, Type::INT4_ARRAY),
             ];
-            self.fenced(COMMIT, &fences, &changes).await
+            self.fenced_and_recorded(COMMIT, &fences, &changes, batches)
+                .await
         })
     }
 

@@ -104,7 +104,7 @@ impl PostgresStore {
     }
 
     /// One implicit transaction. Without the lock, concurrent statements fail on the catalog's unique indexes.
-    async fn create(&self, schema: &str, statements: &str) -> Result<(), StoreError> {
+    pub(super) async fn create(&self, schema: &str, statements: &str) -> Result<(), StoreError> {
         let sql = format!(
             "SET LOCAL search_path = {}; SELECT pg_advisory_xact_lock(1718972011); {statements}",
             quoted(schema)

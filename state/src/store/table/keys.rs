@@ -7,6 +7,7 @@
 //! | 1, shard | its fence |
 //! | 2, time, shard, key | nothing: the row is due at that time |
 //! | 3, shard, key | the row |
+//! | 3, the last possible shard, 254, offset | a record of the feed |
 
 use std::ops::Range;
 
@@ -47,6 +48,23 @@ pub(in crate::store) fn after(key: &[u8]) -> Bytes {
 
 pub(in crate::store) fn rows_of(shard: ShardId) -> Range<Bytes> {
     row(shard, b"")..row(ShardId(shard.0.saturating_add(1)), b"")
+}
+
+/// Holds the feed after any rows of its own, so that the feed is the last part of [`data`].
+pub(in crate::store) const FEED_SHARD: ShardId = ShardId(crate::store::control::SHARD.0 - 1);
+
+/// The key of the feed's record at this offset, within [`FEED_SHARD`].
+pub(in crate::store) fn record(offset: u64) -> Bytes {
+    [&[254][..], &offset.to_be_bytes()].concat().into()
+}
+
+pub(in crate::store) fn record_row(offset: u64) -> Bytes {
+    row(FEED_SHARD, &record(offset))
+}
+
+/// The part of a range that precedes the feed.
+pub(super) fn before_feed(range: Range<Bytes>) -> Range<Bytes> {
+    range.start.min(record_row(0))..range.end.min(record_row(0))
 }
 
 /// The rows of all shards but the control shard.

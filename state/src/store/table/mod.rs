@@ -5,11 +5,13 @@
 //! | [`keys`] | the key space that all layers share |
 //! | [`layers`], [`chunks`] | the layers, and their merged view |
 //! | [`reads`], [`due`] | loads and scans |
+//! | [`feed`] | the records of the feed |
 //! | [`partial`] | rows that come from another node instead of the log |
 //! | [`inline`] | the encoding of a whole table in a snapshot |
 
 mod chunks;
 mod due;
+mod feed;
 mod inline;
 pub(super) mod keys;
 mod layers;
@@ -29,6 +31,7 @@ use super::batch::row_bytes;
 use super::control::{SHARD, Swap};
 use super::disk::{Detail, Reader, Value};
 use super::{Batch, Change, Fence};
+use crate::format::feed::control::HEAD_KEY;
 use crate::format::record::budgeted_bytes;
 use crate::mutants::{Mutant, mutated};
 use layers::Layer;
@@ -69,6 +72,7 @@ impl Totals {
 }
 
 /// The current values of the rows that a write changes. They are read beforehand, so that no write waits for the disk under the lock.
+#[derive(Default)]
 pub(super) struct Known(BTreeMap<Bytes, Option<Value>>);
 
 #[derive(Clone, Default)]
@@ -81,6 +85,7 @@ pub(super) struct Table {
     /// As of `base`.
     base_totals: Totals,
     partial: Option<Partial>,
+    feed: feed::Head,
 }
 
 /// The rows that these batches may change.
@@ -123,7 +128,9 @@ impl Table {
     /// `known` must have the [`batch_rows`].
     pub(super) fn commit(&mut self, batches: &[Batch], mut known: Known) -> Vec<bool> {
         let apply = |batch| self.apply(batch, &mut known);
-        batches.iter().map(apply).collect()
+        let results = Vec::from_iter(batches.iter().map(apply));
+        self.append_record(batches, &results, known);
+        results
     }
 
     /// `known` must have the [`swap_rows`].
@@ -190,6 +197,9 @@ impl Table {
                 self.top.set(keys::due(due_ms, shard, key), nothing, false);
             }
         }
+        if shard == SHARD && *key == HEAD_KEY {
+            self.feed = feed::Head::decode(new.as_ref()).unwrap_or_default();
+        }
         self.top.set(row, new, old.is_some());
     }
 }
@@ -211,8 +221,10 @@ impl Table {
             .get(&keys::PARTIAL)?
             .map(|value| postcard::from_bytes(&value.bytes));
         let partial = partial.transpose().map_err(|_| malformed())?;
+        let feed = feed::Head::read(&disk)?;
         let (frozen, disk) = (Layer::default(), Some(disk));
         Ok(Self {
+            feed,
             partial,
             top: Layer::default(),
             base: Base::new(frozen, disk),

@@ -61,20 +61,32 @@ impl View {
 
     /// See [`Snapshot::page`](crate::store::control::Snapshot::page). The view must have the whole table.
     pub(in crate::store) fn page(&self, after: &Position, bytes: usize) -> Read<Vec<Row>> {
-        let range = following(after)..keys::END;
-        self.clone().into_read(range, move |found| {
-            let rows = rows(found).take(MAX_PAGE_ROWS).scan(0, |total, row| {
-                let is_wanted = *total < bytes;
-                *total += row.1.bytes();
-                is_wanted.then_some(row)
-            });
-            rows.collect()
+        let start = following(after);
+        let control = start.clone().max(keys::rows_of(SHARD).start)..keys::END;
+        let ranges = [keys::before_feed(start..keys::END), control];
+        let view = self.clone();
+        Read::new(self.has_disk(), move || {
+            let mut page = Vec::new();
+            let mut total = 0;
+            for range in ranges.iter().filter(|range| !range.is_empty()) {
+                view.read(range, false, |found| {
+                    let mut found = rows(found);
+                    while total < bytes
+                        && page.len() < MAX_PAGE_ROWS
+                        && let Some(row) = found.next()
+                    {
+                        total += row.1.bytes();
+                        page.push(row);
+                    }
+                })?;
+            }
+            Ok(page)
         })
     }
 }
 
 impl Table {
-    fn range<T: 'static>(
+    pub(super) fn range<T: 'static>(
         &self,
         range: Range<Bytes>,
         detail: Detail,
@@ -167,7 +179,8 @@ impl Table {
         after: &[u8],
         limit: usize,
     ) -> Read<Vec<Bytes>> {
-        let range = keys::after(&keys::row(shard, after))..keys::rows_of(shard).end;
+        let range =
+            keys::before_feed(keys::after(&keys::row(shard, after))..keys::rows_of(shard).end);
         self.range(range, Detail::Nothing, move |found| {
             rows(found).take(limit).map(|(_, row)| row.key).collect()
         })
@@ -191,7 +204,7 @@ impl Table {
         after: &Position,
         limit: usize,
     ) -> Read<Vec<Position>> {
-        let range = following(after)..keys::rows_of(SHARD).start;
+        let range = keys::before_feed(following(after)..keys::END);
         self.range(range, Detail::Nothing, move |found| {
             let rows = rows(found).take(limit);
             rows.map(|(shard, row)| (shard, row.key)).collect()

@@ -3,6 +3,7 @@
 mod certificates;
 mod connecting;
 mod doubts;
+mod feed;
 mod sessions;
 mod tables;
 

@@ -1,8 +1,10 @@
 //! Rules E14 to E19, with an entity whose handlers are closures of the test.
 
+mod archive;
 mod backlogs;
 mod calls;
 mod collections;
+mod feed;
 mod following;
 mod imports;
 mod jobs;

@@ -1,8 +1,10 @@
 //! `--state` and `--one-at-a-time`.
 
+mod archive;
 mod backups;
 mod callers;
 mod calls;
+mod changes;
 mod collections;
 mod examples;
 mod following;

@@ -169,7 +169,13 @@ impl Puppet {
                     let request = peer
                         .try_read()
                         .filter(|request| !request.head.starts_with("OPTIONS / "))?;
-                    sender.send(Handler { request, peer }).ok()
+                    let mut handler = Handler { request, peer };
+                    // With a feed, the proxy asks for handlers of changes.
+                    if handler.request.header("funk-caller") == Some("readers") {
+                        handler.respond(404, "");
+                        return None;
+                    }
+                    sender.send(handler).ok()
                 });
             }
         });

@@ -1,6 +1,7 @@
 //! One replica on a simulated disk, without raft. `tests/state/disk.rs` has whole clusters.
 
 mod faults;
+mod feed;
 mod formats;
 mod rules;
 mod space;

@@ -12,14 +12,14 @@ use super::space::scattered;
 use super::*;
 
 /// What the core does for an update.
-struct Link {
+pub(super) struct Link {
     update: Box<dyn Update>,
     reply: Option<Bytes>,
     sent: Vec<Bytes>,
 }
 
 impl Link {
-    fn new(source: &Replica) -> Self {
+    pub(super) fn new(source: &Replica) -> Self {
         let update = source.0.begin_update(&NodeId::new("n4").unwrap()).unwrap();
         Self {
             update,
@@ -29,7 +29,7 @@ impl Link {
     }
 
     /// Delivers one request. Returns `false` once the update has ended, with or without success.
-    fn step(&mut self, target: &Replica) -> io::Result<bool> {
+    pub(super) fn step(&mut self, target: &Replica) -> io::Result<bool> {
         match self.update.next(self.reply.take().as_deref())? {
             Step::Abandon => return Ok(false),
             Step::KeepLog => {}

@@ -1,10 +1,12 @@
 //! The rows that have changed since an update compared them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 
+use crate::format::feed::OVERHEAD_BYTES;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{counted_bytes, row_bytes};
@@ -110,9 +112,24 @@ impl Watchers {
         });
     }
 
-    /// Call under the lock of the table to which the entry was applied with these results.
-    pub(in crate::store::log) fn record(&self, entry: &Entry<'_>, results: &[bool]) {
+    /// Call under the lock of the table to which the entry was applied with these results, and has `appended` to the feed.
+    pub(in crate::store::log) fn record(
+        &self,
+        entry: &Entry<'_>,
+        results: &[bool],
+        appended: Range<u64>,
+    ) {
         self.each(|changes| {
+            for key in entry
+                .feed_offsets(&appended.start)
+                .iter()
+                .copied()
+                .map(keys::record_row)
+            {
+                if key < changes.limit {
+                    changes.insert(key, (appended.end - appended.start).max(OVERHEAD_BYTES));
+                }
+            }
             for (shard, change) in entry.writes(results) {
                 let key = keys::row(shard, &change.key);
                 if key < changes.limit && !mutated(Mutant::UpdateMissesChanges) {

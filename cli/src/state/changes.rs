@@ -1,0 +1,191 @@
+//! `funk state changes` and `funk state feed`.
+
+use std::time::Duration;
+
+use clap::Args;
+use funk_state::feed::{Change, Event, FeedError, Position, ReaderStatus, Start, Status};
+use funk_state::{EntityClient, ErrorKind};
+use indicatif::HumanBytes;
+
+use super::connection::Connection;
+use crate::failure::Failure;
+use crate::output::{errln, json, stdout_closed};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Args, Debug)]
+pub(super) struct ChangesArgs {
+    /// Only changes of this kind; may be repeated
+    #[arg(long)]
+    kind: Vec<String>,
+    /// Only changes of the entities with this key
+    #[arg(long)]
+    key: Option<String>,
+    /// Where to begin: oldest, now, state (all present entities, then their changes), or after the `position` of a change
+    #[arg(long, visible_alias = "after", value_name = "START", default_value = "oldest", value_parser = start)]
+    from: Start,
+    /// Keep printing new changes, also through failures of the cluster
+    #[arg(long, short)]
+    follow: bool,
+    /// Print each as a line of JSON, with its position
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    pub(super) connection: Connection,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct FeedArgs {
+    /// Delete the stored position of this reader; a handler that still runs begins again
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["trim", "json"])]
+    forget: Option<String>,
+    /// First delete the changes that all stored readers have read
+    #[arg(long)]
+    trim: bool,
+    /// Print it as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    pub(super) connection: Connection,
+}
+
+fn start(text: &str) -> Result<Start, &'static str> {
+    match text {
+        "oldest" => Ok(Start::Oldest),
+        "now" => Ok(Start::Now),
+        "state" => Ok(Start::State),
+        _ => text.parse::<Position>().map(Start::After).or(Err(
+            "expected oldest, now, state, or a `position` that --json has printed",
+        )),
+    }
+}
+
+fn time(ms: u64) -> String {
+    format!(
+        "{:.3}",
+        jiff::Timestamp::from_millisecond(ms as i64).unwrap_or(jiff::Timestamp::MAX)
+    )
+}
+
+fn text(bytes: &[u8]) -> String {
+    str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
+}
+
+fn describe(change: &Change) -> String {
+    let details = match &change.event {
+        Event::Value(Some(value)) => format!(" {}", text(&value.data)),
+        Event::Value(None) => " removed".to_owned(),
+        Event::Row {
+            map,
+            item,
+            value: Some(value),
+        } => format!(" {map}[{}] = {}", text(item), text(&value.data)),
+        Event::Row {
+            map,
+            item,
+            value: None,
+        } => format!(" {map}[{}] removed", text(item)),
+        Event::Entry { log, index, value } => format!(" {log}[{index}] = {}", text(&value.data)),
+        Event::MapCleared { map: name } | Event::LogCleared { log: name } => format!(" {name}"),
+        Event::LogTrimmed { log, first } => format!(" {log} before {first}"),
+        _ => String::new(),
+    };
+    format!(
+        "{} {} {} {}{details}",
+        time(change.time_ms),
+        change.kind,
+        text(&change.key),
+        change.event.name()
+    )
+}
+
+impl ChangesArgs {
+    pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
+        let mut reader = self.kind.iter().fold(
+            entities.changes(self.from.clone()).follow(),
+            |reader, kind| reader.kind(kind),
+        );
+        if let Some(key) = &self.key {
+            reader = reader.key(key.clone());
+        }
+        let line = if self.json { Change::to_json } else { describe };
+        loop {
+            let page = tokio::select! {
+                page = reader.next_page() => page,
+                () = stdout_closed() => return Ok(0),
+            };
+            match page {
+                Ok(page) => {
+                    if !crate::write_on(page.changes.iter().map(line))?
+                        || (page.is_current && !self.follow)
+                    {
+                        return Ok(0);
+                    }
+                }
+                Err(FeedError::Cluster(error))
+                    if self.follow
+                        && (error.is_retryable() || error.kind() == ErrorKind::Ambiguous) =>
+                {
+                    errln!("waiting for the cluster: {error}");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                Err(error @ FeedError::Gap(_)) => {
+                    return Err(Failure::error(format!(
+                        "{error}; begin again with --from state or --from oldest"
+                    )));
+                }
+                Err(error) => return Err(Failure::error(error)),
+            }
+        }
+    }
+}
+
+fn describe_reader(reader: &ReaderStatus) -> String {
+    let state = match reader.gap {
+        Some(gap) => format!("has a gap: {gap}"),
+        None if reader.is_scanning => "is reading the present state".to_owned(),
+        None if reader.lag_bytes == 0 => "is up to date".to_owned(),
+        None => format!(
+            "is {} and {:.1} s behind",
+            HumanBytes(reader.lag_bytes),
+            reader.lag_ms as f64 / 1e3
+        ),
+    };
+    format!("reader {} {state}", reader.name)
+}
+
+fn describe_status(status: &Status) -> impl Iterator<Item = String> {
+    let since = status
+        .oldest_ms
+        .map(|ms| format!(", since {}", time(ms)))
+        .unwrap_or_default();
+    let size = format!(
+        "the feed has {} of {}{since}",
+        HumanBytes(status.bytes),
+        HumanBytes(status.retention_bytes)
+    );
+    [size]
+        .into_iter()
+        .chain(status.readers.iter().map(describe_reader))
+}
+
+impl FeedArgs {
+    pub(super) async fn run(&self, entities: &EntityClient) -> Result<u8, Failure> {
+        if let Some(name) = &self.forget {
+            return match entities.forget_reader(name).await.map_err(Failure::error)? {
+                true => crate::write_out([format!("the position of {name} was deleted")]),
+                false => Err(Failure::error(
+                    "the feed has no such reader; `funk state feed` lists them",
+                )),
+            };
+        }
+        if self.trim {
+            entities.trim_feed().await.map_err(Failure::error)?;
+        }
+        let status = entities.feed_status().await.map_err(Failure::error)?;
+        match self.json {
+            true => crate::write_out([json(&status)]),
+            false => crate::write_out(describe_status(&status)),
+        }
+    }
+}

@@ -1,0 +1,80 @@
+// The handlers of changes: what the program declares to the proxy, and the pages that it posts.
+import { json, type Codec } from './codecs.js';
+
+/** What all changes have. */
+interface Committed {
+  /** The name of the entity's kind. */
+  kind: string;
+  /** The entity's key. */
+  key: string;
+  /** When it was committed. For the present state, when that was read. */
+  time: Date;
+  /** The place after this change, as `funk state changes --from` takes it. */
+  position: string;
+}
+
+/** One committed change of an entity. A value or row that was removed is `undefined`. `deleted` and `expired` also remove its maps and logs. */
+export type Change<T> = Committed &
+  (
+    | { type: 'value'; readonly value: T | undefined }
+    | { type: 'row'; map: string; item: string; read<V>(codec?: Codec<V>): V | undefined }
+    | { type: 'entry'; log: string; index: number; read<V>(codec?: Codec<V>): V }
+    | { type: 'map-cleared'; map: string }
+    | { type: 'log-cleared'; log: string }
+    | { type: 'log-trimmed'; log: string; index: number }
+    | { type: 'deleted' | 'expired' }
+  );
+
+/** Consecutive changes. */
+export interface ChangePage<T> {
+  /** Oldest first. */
+  changes: Change<T>[];
+  /** Whether the present state follows. Empty your copy. */
+  isReset: boolean;
+  /** Why the handler has missed changes before this page. */
+  gap: 'trimmed' | 'new-timeline' | undefined;
+  /** A decimal number that grows when the handler moves to another node. An outside store can use it to reject the late writes of the former node. */
+  epoch: string;
+}
+
+export interface Reader {
+  handler(page: ChangePage<unknown>): unknown;
+  state: boolean;
+}
+
+/** What this module needs of each kind, by its name. */
+type Kinds = ReadonlyMap<string, { codec: Codec<unknown>; readers: Map<string, Reader> }>;
+
+type Line = { type: string; kind: string; time_ms: number; state?: unknown } & Partial<Record<'key_hex' | 'item_hex' | 'text' | 'base64', string>>;
+
+/** Each handler, with its kinds. */
+export function readersOf(kinds: Kinds): (Reader & { name: string; kinds: string[] })[] {
+  const found = new Map<string, Reader & { name: string; kinds: string[] }>();
+  for (const [kind, { readers }] of kinds) {
+    for (const [name, reader] of readers) {
+      const first = found.get(name) ?? { ...reader, kinds: [] };
+      if (first.handler !== reader.handler || first.state !== reader.state) throw new TypeError(`two different handlers of changes are called ${name}`);
+      found.set(name, { ...first, name, kinds: [...first.kinds, kind] });
+    }
+  }
+  return [...found.values()];
+}
+
+function changeOf({ time_ms, key_hex, item_hex, text, base64, state, ...rest }: Line, kinds: Kinds): Change<unknown> {
+  const stored = base64 === undefined ? (text ?? (JSON.stringify(state) as string | undefined)) : Buffer.from(base64, 'base64');
+  const read = (codec: Codec<unknown> = json) => (stored === undefined ? undefined : codec.decode(stored));
+  const decoded = (hex: string) => Buffer.from(hex, 'hex').toString();
+  const change = { ...rest, time: new Date(time_ms), ...(key_hex && { key: decoded(key_hex) }), ...(item_hex && { item: decoded(item_hex) }) };
+  // Decoded on demand, so that a handler can catch the error for one value and continue.
+  if (rest.type === 'value') Object.defineProperty(change, 'value', { enumerable: true, get: () => read(kinds.get(rest.kind)?.codec) });
+  else Object.defineProperty(change, 'read', { value: read });
+  return change as Change<unknown>;
+}
+
+/** Runs the handler that a posted page names. */
+export async function handlePage(kinds: Kinds, body: Uint8Array): Promise<void> {
+  const posted = json.decode<{ reader: string; reset: boolean; gap: ChangePage<unknown>['gap'] | null; epoch: string; changes: Line[] }>(body);
+  const reader = readersOf(kinds).find(({ name }) => name === posted.reader);
+  if (!reader) throw new TypeError(`the program has no handler of changes called ${posted.reader}`);
+  await reader.handler({ changes: posted.changes.map((line) => changeOf(line, kinds)), isReset: posted.reset, gap: posted.gap ?? undefined, epoch: posted.epoch });
+}

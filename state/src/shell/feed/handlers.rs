@@ -1,0 +1,234 @@
+//! Runs the program's handlers of changes on the owner of shard 0 (rule H9).
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use funk::ShardGuard;
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all};
+use tokio::sync::watch;
+
+use super::{Feed, HOME};
+use crate::lock;
+use crate::mutants::{Mutant, mutated};
+use crate::shell::node::MAX_HOLD;
+use crate::shell::registry::{ChangeHandler, Registry};
+use crate::types::feed::position::Position;
+use crate::types::feed::{FeedError, Page, Start};
+use crate::types::limits::PAGE_TIMEOUT;
+
+const OWNERSHIP_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a program behind the proxy is asked for its handlers. It may have been replaced meanwhile.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a read waits for changes. Afterwards the handler notices if its position was forgotten.
+const WAIT: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+enum Failure {
+    /// The store or the feed is unavailable, which has its own condition.
+    Transient,
+    Lasting(String),
+}
+
+impl From<FeedError> for Failure {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::Cluster(error) if error.is_retryable() => Self::Transient,
+            error => Self::Lasting(error.to_string()),
+        }
+    }
+}
+
+/// One set of handlers during one ownership of the shard.
+struct Run<'a> {
+    feed: &'a Feed,
+    guard: &'a ShardGuard,
+    /// Once it is set, each handler finishes its page and ends.
+    is_ending: watch::Sender<bool>,
+}
+
+impl Feed {
+    /// The node's task.
+    pub(crate) async fn run_handlers(self: Arc<Self>, registry: Arc<Registry>) {
+        let has_handlers =
+            !registry.change_handlers.is_empty() || registry.discover_handlers.is_some();
+        while has_handlers && let Ok(cluster) = self.node.cluster() {
+            // A proxy does not ask its program while the feed is off.
+            let is_needed = registry.discover_handlers.is_none() || self.custody.is_recording();
+            if is_needed
+                && cluster.shard_map().shards() > 0
+                && let Some(guard) = cluster.resumable_guard(HOME, MAX_HOLD)
+            {
+                guard.run(self.while_owner(&guard, &registry)).await;
+                lock(&self.failures).clear();
+            }
+            drop(cluster);
+            self.node
+                .environment()
+                .sleep(if is_needed {
+                    OWNERSHIP_INTERVAL
+                } else {
+                    4 * OWNERSHIP_INTERVAL
+                })
+                .await;
+        }
+        std::future::pending().await
+    }
+
+    async fn while_owner(&self, guard: &ShardGuard, registry: &Registry) {
+        let mut next = Some(registry.change_handlers.clone());
+        while let Some(handlers) = next {
+            lock(&self.failures).clear();
+            let run = Run {
+                feed: self,
+                guard,
+                is_ending: watch::Sender::new(false),
+            };
+            let end = async {
+                let next = tokio::select! {
+                    biased;
+                    () = guard.draining() => None,
+                    next = self.await_other_handlers(registry, &handlers) => next,
+                };
+                run.is_ending.send_replace(true);
+                next
+            };
+            (next, _) = join(
+                end,
+                join_all(handlers.iter().map(|handler| run.serve(handler))),
+            )
+            .await;
+        }
+    }
+
+    /// Waits until the proxy's program has other handlers than these. `None` if the feed was switched off.
+    async fn await_other_handlers(
+        &self,
+        registry: &Registry,
+        current: &[ChangeHandler],
+    ) -> Option<Vec<ChangeHandler>> {
+        let Some(discover) = &registry.discover_handlers else {
+            return std::future::pending().await;
+        };
+        let environment = self.node.environment();
+        let mut backoff = MIN_BACKOFF;
+        while self.custody.is_recording() {
+            backoff = match environment
+                .timeout(DISCOVERY_INTERVAL, discover())
+                .await
+                .flatten()
+            {
+                Some(found) if found != current => return Some(found),
+                Some(_) => DISCOVERY_INTERVAL,
+                None => (backoff * 2).min(DISCOVERY_INTERVAL),
+            };
+            environment.sleep(backoff).await;
+        }
+        None
+    }
+}
+
+impl Run<'_> {
+    async fn unless_ending<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut is_ending = self.is_ending.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_ending.wait_for(|is_ending| *is_ending) => None,
+            output = work => Some(output),
+        }
+    }
+
+    async fn serve(&self, handler: &ChangeHandler) {
+        let Feed { node, failures, .. } = self.feed;
+        let mut backoff = MIN_BACKOFF;
+        let mut wait = Duration::ZERO;
+        while let Some(read) = self.unless_ending(self.read(handler, wait)).await {
+            wait = Duration::ZERO;
+            let handled = async {
+                let (stored, page) = read?;
+                let is_current = page.is_current;
+                self.handle(handler, stored, page)
+                    .await
+                    .map(|()| is_current)
+            };
+            match handled.await {
+                Ok(is_current) => {
+                    lock(failures).remove(&handler.name);
+                    backoff = MIN_BACKOFF;
+                    wait = if is_current { WAIT } else { wait };
+                    continue;
+                }
+                Err(Failure::Transient) => backoff = backoff.min(MAX_BACKOFF / 10),
+                Err(Failure::Lasting(error)) => {
+                    tracing::warn!(node = %node.name(), handler = handler.name, error, "a handler of changes failed, and will be retried");
+                    lock(failures).insert(handler.name.clone(), error);
+                }
+            }
+            self.unless_ending(node.environment().sleep(backoff)).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+
+    /// Returns the stored position, and the page that follows it.
+    async fn read(
+        &self,
+        handler: &ChangeHandler,
+        wait: Duration,
+    ) -> Result<(Option<Position>, Page), FeedError> {
+        let feed = self.feed;
+        let page = |start| feed.page(start, &handler.filter, wait, self.guard.epoch());
+        feed.timeline().await?;
+        loop {
+            let stored = feed.stored_position(&handler.name).await?;
+            let found = match page(stored.clone().map_or(handler.start.clone(), Start::After)).await
+            {
+                Err(FeedError::Gap(gap)) => {
+                    tracing::warn!(node = %feed.node.name(), handler = handler.name, "a handler of changes begins again: {gap}");
+                    Page {
+                        gap: Some(gap),
+                        ..page(handler.start.clone()).await?
+                    }
+                }
+                found => found?,
+            };
+            // The first read may have missed what the former owner has stored. This one follows a barrier.
+            if feed.stored_position(&handler.name).await? == stored {
+                return Ok((stored, found));
+            }
+        }
+    }
+
+    async fn handle(
+        &self,
+        handler: &ChangeHandler,
+        stored: Option<Position>,
+        page: Page,
+    ) -> Result<(), Failure> {
+        let position = page.position.clone();
+        if !page.changes.is_empty() || page.is_reset || page.gap.is_some() {
+            let handled = AssertUnwindSafe(async { (handler.handle)(page).await }).catch_unwind();
+            let result = match self
+                .feed
+                .node
+                .environment()
+                .timeout(PAGE_TIMEOUT, handled)
+                .await
+            {
+                Some(Ok(result)) => result,
+                Some(Err(_)) => Err("it panicked".to_owned()),
+                None => Err(format!("it did not finish a page within {PAGE_TIMEOUT:?}")),
+            };
+            if !mutated(Mutant::FailedPageSkipped) {
+                result.map_err(Failure::Lasting)?;
+            }
+        }
+        // After a conflict, the next read continues from the position that has won.
+        self.feed
+            .replace_position(&handler.name, stored.as_ref(), &position)
+            .await
+            .map_err(FeedError::from)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,84 @@
+//! The calls of the feed's readers. Since protocol version 7.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk::ShardId;
+use serde::{Deserialize, Serialize};
+
+use crate::format::feed::Record;
+use crate::store::batch::Change;
+use crate::types::feed::position::Point;
+use crate::types::feed::{Filter, Start};
+
+/// Each response is a `Result` with a [`FeedError`](crate::feed::FeedError). Encoded by position: append only.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum FeedCall {
+    /// Responds with the [`Head`].
+    Head,
+    /// Responds with [`Records`].
+    Records {
+        after: Point,
+        max_bytes: usize,
+        wait: Duration,
+    },
+    /// Responds with [`Rows`].
+    Rows {
+        since: Point,
+        after: Option<(ShardId, Bytes)>,
+        max_bytes: usize,
+    },
+    /// Responds with a [`Page`](crate::feed::Page).
+    Page {
+        start: Start,
+        filter: Filter,
+        wait: Duration,
+    },
+    /// Stores a reader's position.
+    Save(String, Point),
+    /// Deletes a reader's position, and responds with whether it had one.
+    Forget(String),
+    /// Responds with the [`Status`](crate::feed::Status).
+    Status,
+    /// Deletes some of the records up to this point that all stored readers have passed, and responds with whether there were any.
+    Trim(Point),
+}
+
+/// The extent of the feed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Head {
+    /// The cluster's name.
+    pub cluster: String,
+    /// Its number of shards.
+    pub shards: u32,
+    /// The place before the oldest record.
+    pub oldest: Point,
+    /// Follows all that any node could read before the call.
+    pub end: Point,
+    /// All that was acknowledged before this time precedes `end`.
+    pub time_ms: u64,
+    /// The size beyond which records are trimmed.
+    pub retention_bytes: u64,
+}
+
+/// Consecutive records.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Records {
+    /// Oldest first.
+    pub records: Vec<Record>,
+    /// The place after them.
+    pub next: Point,
+    /// Set if they reach the feed's end: all that was acknowledged before this time precedes `next`.
+    pub complete_ms: Option<u64>,
+}
+
+/// A page of a plain scan of the store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Rows {
+    /// In the order of shard and key. Empty at the end of the scan.
+    pub rows: Vec<(ShardId, Change)>,
+    /// The rows contain nothing that follows this point.
+    pub end: Point,
+    /// The time after `end` was read.
+    pub time_ms: u64,
+}
