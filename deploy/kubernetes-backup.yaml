@@ -1,4 +1,4 @@
-# An hourly backup of the entities of kubernetes-proxy.yaml, whose proxies need --state for it. See docs/operating/backups.md.
+# An hourly backup of the entities of kubernetes-proxy.yaml. See docs/operating/backups.md.
 #
 #   funk ca issue certs backup --operator
 #   kubectl create secret generic shop-operator --from-file=certs/ca.pem --from-file=certs/backup.pem --from-file=certs/backup.key

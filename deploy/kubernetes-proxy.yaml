@@ -1,7 +1,9 @@
 # Three copies of your HTTP program, each behind `funk proxy`, as a StatefulSet on Kubernetes 1.30 or later. Name your program's image
-# and its hooks below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes, but call the Secret
+# below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes, but call the Secret
 # `shop-certificates`. Then:
 #
+#   funk routes --output funk.routes -- YOUR PROGRAM
+#   kubectl create configmap shop-routes --from-file=funk.routes
 #   kubectl apply -f deploy/kubernetes-proxy.yaml
 #
 # Clients use http://shop. `kubectl port-forward shop-0 9090` shows the cluster at http://localhost:9090/console.
@@ -70,6 +72,10 @@ spec:
       # More than the pause before SIGTERM and --shutdown-timeout together, or a node could be killed while the quorum needs it.
       terminationGracePeriodSeconds: 620
       securityContext:
+        # One user for both containers, because only its owner can read the file of --state-url-file.
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
         # Lets the proxy write to the volume, and read the keys.
         fsGroup: 65532
         seccompProfile:
@@ -112,13 +118,17 @@ spec:
             - --http=0.0.0.0:8080
             # Let the program listen on loopback only, so that no client can bypass the proxy.
             - --upstream=http://127.0.0.1:3000
-            - --key=path:1
-            # Remove the hooks that your program does not have: see docs/building/proxy.md and docs/building/rollouts.md.
-            - --acquire=/funk/acquire
-            - --release=/funk/release
-            - --prepare=/funk/prepare
-            - --export=/funk/export
-            - --import=/funk/import
+            # For a program without an SDK, write this file yourself, with a line such as `/ key=path:1`.
+            - --routes-file=/routes/funk.routes
+            - --state=log
+            # Through this file the program calls and queries from routes without a key.
+            - --state-url-file=/run/funk/state-url
+            # Add the hooks that your program has: see docs/building/proxy.md and docs/building/rollouts.md.
+            # - --acquire=/funk/acquire
+            # - --release=/funk/release
+            # - --prepare=/funk/prepare
+            # - --export=/funk/export
+            # - --import=/funk/import
             # Longer than the program needs to warm up.
             - --prepare-timeout=10
           env:
@@ -186,9 +196,6 @@ spec:
             limits:
               memory: 2Gi
           securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
@@ -199,9 +206,24 @@ spec:
             - name: certificates
               mountPath: /certificates
               readOnly: true
+            - name: routes
+              mountPath: /routes
+              readOnly: true
+            - name: state-url
+              mountPath: /run/funk
         - name: program
           # It must exit on SIGTERM, or every pod takes the whole grace period to stop. As process 1 it needs a handler for that.
           image: shop
+          env:
+            - name: PORT
+              value: "3000"
+            - name: FUNK_STATE_URL_FILE
+              value: /run/funk/state-url
+          volumeMounts:
+            # The folder and not the file, because each start of the proxy replaces the file.
+            - name: state-url
+              mountPath: /run/funk
+              readOnly: true
           lifecycle:
             # The program keeps running until its shards have moved: the proxy's pause, --prepare-timeout, 5 s for the last requests,
             # and time for --export and --release.
@@ -209,6 +231,12 @@ spec:
               sleep:
                 seconds: 25
       volumes:
+        - name: routes
+          configMap:
+            name: shop-routes
+        - name: state-url
+          emptyDir:
+            medium: Memory
         - name: certificates
           secret:
             secretName: shop-certificates

@@ -44,13 +44,13 @@ fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
     for manifest in [SIDECAR, DEPLOYMENT] {
         let arguments = arguments_in(manifest, "proxy");
         are_taken(&arguments);
-        // Unlike the help, this notices a missing flag. It would also look for the certificates and resolve the seeds.
+        // Unlike the help, this notices a missing flag. It would also look for the files and resolve the seeds, as .ci/programs/pods.py does.
         let is_local = |flag: &&str| {
-            !["--tls=", "--listen=", "--join=", "--data-dir="]
+            !["=/", "--listen=", "--join="]
                 .iter()
-                .any(|name| flag.starts_with(name))
+                .any(|part| flag.contains(part))
         };
-        let mut check = vec!["config", "check", "--join=127.0.0.1:7401"];
+        let mut check = vec!["config", "check", "--join=127.0.0.1:7401", "--key=none"];
         check.extend(arguments[1..].iter().copied().filter(is_local));
         Scratch::new("deploy-sidecar").funk(&check).succeeds();
     }

@@ -1,0 +1,214 @@
+"""Runs an SDK's shop as the sidecar manifests say, without Kubernetes. It needs root, `ip` and PyYAML.
+
+Usage: pods.py FUNK python|typescript COMMAND..., in the program's folder.
+
+Each pod gets a network namespace. Each container gets a root of its own, with only the manifest's arguments, variables, user and
+mounts. The machine's programs and the checkout stand for the images, and the log store for the Deployment's database.
+"""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import yaml  # type: ignore[import-untyped, unused-ignore]
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+MANIFESTS = ("kubernetes-proxy.yaml", "kubernetes-deployment.yaml")
+TIMEOUT = 180
+# The user of each image, unless the manifest names one.
+IMAGE_USERS = {"funk": 65532, "shop": 1000}
+SECRET_VALUES = {("shop-store", "url"): "log"}
+
+Spec = dict[str, Any]
+
+
+class Shop(NamedTuple):
+    """The requests that place an order, and a route without a key that queries it."""
+
+    order: list[tuple[str, str, object]]
+    unpaid: str
+
+
+SHOPS = {
+    "python": Shop(
+        [
+            ("PUT", "/users/ann?address=home", None),
+            ("POST", "/stock/figs?count=1", None),
+            ("POST", "/carts/ann/items?sku=figs", None),
+            ("POST", "/carts/ann/checkout", None),
+        ],
+        "/unpaid-orders",
+    ),
+    "typescript": Shop(
+        [
+            ("POST", "/users", {"id": "ann", "name": "Ann"}),  # a call from a route without a key
+            ("POST", "/stock/figs/deliveries", {"count": 1}),
+            ("POST", "/carts/ann/items/figs", None),
+            ("POST", "/carts/ann/checkout", None),
+        ],
+        "/unpaid",
+    ),
+}
+
+
+def run(*words: object) -> None:
+    subprocess.run([str(word) for word in words], check=True, stdout=subprocess.DEVNULL)
+
+
+def until(request: Callable[[], str], wanted: str = "") -> None:
+    deadline, last = time.monotonic() + TIMEOUT, ""
+    while time.monotonic() < deadline:
+        try:
+            if wanted in (last := request()):
+                return
+        except OSError as error:
+            last = str(error)
+        time.sleep(0.2)
+    sys.exit(f"timed out; the last response was: {last}")
+
+
+class Pod:
+    def __init__(self, spec: Spec, number: int, place: Path, cleanup: ExitStack) -> None:
+        self.spec, self.place, self.cleanup = spec, place, cleanup
+        self.name, self.address = f"shop-{number}", f"10.0.0.{number + 2}"
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        run("ip", "netns", "add", self.name)
+        cleanup.callback(run, "ip", "netns", "delete", self.name)
+        run("ip", "link", "add", self.name, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", self.name)
+        cleanup.callback(run, "ip", "link", "delete", self.name)
+        for command in (f"address add {self.address}/24 dev eth0", "link set eth0 up", "link set lo up", "route add default via 10.0.0.1"):
+            run("ip", "-netns", self.name, *command.split())
+        for volume in spec["volumes"]:
+            self.create_volume(volume)
+
+    def create_volume(self, volume: Spec) -> None:
+        folder, group = self.place / self.name / "volumes" / volume["name"], self.spec["securityContext"].get("fsGroup", 0)
+        folder.mkdir(parents=True)
+        os.chown(folder, 0, group)
+        folder.chmod(0o2777 if "emptyDir" in volume else 0o2775)
+        if source := volume.get("secret") or volume.get("configMap"):
+            for file in (self.place / (source.get("secretName") or source["name"])).iterdir():
+                Path(shutil.copy(file, folder)).chmod(source.get("defaultMode", 0o644))
+
+    def value(self, variable: Spec) -> str:
+        if "value" in variable:
+            return str(variable["value"])
+        if secret := variable["valueFrom"].get("secretKeyRef"):
+            return SECRET_VALUES[secret["name"], secret["key"]]
+        field = variable["valueFrom"]["fieldRef"]["fieldPath"]
+        return self.name if field == "metadata.name" else "1" if "hash" in field else ""
+
+    def container(self, name: str) -> Spec:
+        return next(dict(each) for each in self.spec["containers"] if each["name"] == name)
+
+    def start(self, name: str, entrypoint: list[str]) -> None:
+        container, root = self.container(name), self.place / self.name / name
+        security = self.spec["securityContext"] | container.get("securityContext", {})
+        variables = {variable["name"]: self.value(variable) for variable in container.get("env", [])}
+        words = [word.replace("{port}", "$(PORT)") for word in entrypoint] + container.get("args", [])
+        words = [re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in words]
+
+        programs = Path(shutil.which(words[0]) or words[0]).parent
+        image = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", sys.base_prefix, sys.prefix, str(CHECKOUT), str(programs)}
+        image.add(os.path.abspath(os.environ.get("CARGO_TARGET_DIR", CHECKOUT)))
+        mounts = [(Path(path), path, True) for path in sorted(image) if Path(path).exists()] + [(self.place / "etc", "/etc", True)]
+        for mount in container.get("volumeMounts", []):
+            mounts.append((root.with_name("volumes") / mount["name"], mount["mountPath"], mount.get("readOnly", False)))
+        script = []
+        for source, path, is_read_only in mounts:
+            Path(f"{root}{path}").mkdir(parents=True, exist_ok=True)
+            script.append(["mount", "--rbind", "--options", "ro" if is_read_only else "rw", str(source), f"{root}{path}"])
+        user = f"--userspec={security.get('runAsUser', IMAGE_USERS[container['image']])}:{security.get('runAsGroup', 0)}"
+        script.append(["exec", "chroot", user, f"--groups={security.get('fsGroup', '')}", str(root), "env", "--chdir", os.getcwd(), *words])
+        of_image = {key: os.environ[key] for key in ("PATH", "PYTHONPATH", "PYTHONPYCACHEPREFIX") if key in os.environ}
+        # The mounts exist only in the container, so deleting its root afterwards does not reach them.
+        command = ["ip", "netns", "exec", self.name, "unshare", "--mount", "sh", "-ec", "\n".join(map(shlex.join, script))]
+        self.processes[name] = self.cleanup.enter_context(subprocess.Popen(command, env=of_image | variables, stdout=subprocess.DEVNULL))
+        self.cleanup.callback(self.processes[name].kill)
+
+    def request(self, method: str, path: str, body: object = None, port: str = "http") -> str:
+        for name, process in self.processes.items():
+            if process.poll() is not None:
+                sys.exit(f"the {name} of {self.name} has exited")
+        number = next(each["containerPort"] for each in self.container("proxy")["ports"] if each["name"] == port)
+        with closing(HTTPConnection(self.address, number, timeout=TIMEOUT)) as connection:
+            headers = {"Content-Type": "application/json"} | ({} if method == "GET" else {"Idempotency-Key": path})
+            connection.request(method, path, json.dumps(body) if body else None, headers)
+            response = connection.getresponse()
+            text = response.read().decode()
+        if response.status in (502, 503, 504):
+            raise OSError(text)
+        if response.status >= 300:
+            sys.exit(f"{method} {path} on {self.name}: {response.status} {text}")
+        return text
+
+    def await_probes(self) -> None:
+        for name in ("startupProbe", "readinessProbe", "livenessProbe"):
+            probe = self.container("proxy")[name]["httpGet"]
+            until(partial(self.request, "GET", probe["path"], port=probe["port"]))
+
+
+def check(manifest: str, funk: str, shop: Shop, program: list[str], cleanup: ExitStack) -> None:
+    documents = list(yaml.safe_load_all((CHECKOUT / "deploy" / manifest).read_text()))
+    workload = next(each["spec"] for each in documents if "template" in each["spec"])
+    service = next(each["metadata"]["name"] for each in documents if each["spec"].get("clusterIP") == "None")
+    spec = workload["template"]["spec"]
+    spec["volumes"] += [claim["metadata"] for claim in workload.get("volumeClaimTemplates", [])]
+
+    place = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    for folder in ("shop-routes", "etc"):
+        (place / folder).mkdir()
+    run(funk, "routes", "--output", place / "shop-routes/funk.routes", "--", *program)
+    run(funk, "ca", "init", place / "shop-certificates")
+    run(funk, "ca", "issue", place / "shop-certificates", "nodes", "--any-node")
+    (place / "shop-certificates/ca.key").unlink()
+    pods = [Pod(spec, number, place, cleanup) for number in range(workload["replicas"])]
+    (place / "etc/hosts").write_text("".join(f"{pod.address} {service}\n" for pod in pods))
+    (place / "etc/host.conf").write_text("multi on\n")
+    for pod in pods:
+        pod.start("program", program)
+        pod.start("proxy", [funk])
+    for pod in pods:
+        pod.await_probes()
+
+    for request in shop.order:
+        until(partial(pods[0].request, *request))
+    for pod in pods:
+        until(partial(pod.request, "GET", shop.unpaid), "figs")
+    # The program must find the new secret URL.
+    pods[0].processes["proxy"].kill()
+    pods[0].processes["proxy"].wait()
+    pods[0].start("proxy", [funk])
+    pods[0].await_probes()
+    until(partial(pods[0].request, "GET", shop.unpaid), "figs")
+    print(f"{manifest}: each of {len(pods)} pods finds the order, the first also after its proxy has restarted", flush=True)
+
+
+def main() -> None:
+    if len(sys.argv) < 4 or sys.argv[2] not in SHOPS or os.geteuid() != 0:
+        sys.exit(__doc__)
+    if os.getpid() != 1:
+        os.execvp("unshare", ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", sys.executable, "-B", *sys.argv])
+    os.umask(0o022)
+    run("mount", "--types", "tmpfs", "run", "/run")
+    for command in ("link set lo up", "link add pods address 02:00:00:00:00:01 up type bridge", "address add 10.0.0.1/24 dev pods"):
+        run("ip", *command.split())
+    for manifest in MANIFESTS:
+        with ExitStack() as cleanup:
+            check(manifest, os.path.realpath(sys.argv[1]), SHOPS[sys.argv[2]], sys.argv[3:], cleanup)
+        run("ip", "neighbour", "flush", "all")
+
+
+main()
