@@ -58,7 +58,7 @@ impl Fault {
 /// What one fault came to.
 struct Felt {
     fault: Fault,
-    /// Until the last of the dead node's shards was answered, or the longest wait for a shard that moved.
+    /// The longest wait for a shard that moved. All of a dead node's shards are asked at its death.
     concerned: Duration,
     /// The longest wait for any other shard.
     others: Duration,
@@ -140,7 +140,7 @@ impl Stage<'_> {
         Ok(Felt {
             fault,
             concerned: match answered {
-                Some(answered) => answered.since(begun),
+                Some(answered) => answered.since(begun).max(stalls.moved.unwrap_or_default()),
                 None => stalls.moved.unwrap_or_default(),
             },
             others: stalls.unmoved.unwrap_or_default(),
@@ -232,7 +232,7 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
             let kills = felt.iter().filter(|felt| felt.fault != Fault::Joins);
             let (median, worst) = spread(kills.map(|felt| felt.concerned));
             bench.answer(
-                "How long do its keys wait when one of five busy nodes dies?",
+                "How long does a request that is safe to repeat wait when one of five busy nodes dies?",
                 format!("{median:.0} ms, at worst {worst:.0} ms"),
             );
         }
@@ -262,8 +262,8 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
         about: "\
 Processes of the program, killed with SIGKILL and started again without their memory. \
 The first kill comes 0.6 s for each node after the cluster has formed. Each cell has the median and the worst. *Its \
-shards*: how long after the kill the last of the dead node's shards was answered, or how long a request waited at most for a shard that \
-moved to the node that joined. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
+shards*: the longest wait of a request for a shard that moved. Each of a dead node's shards gets one at the kill, and \
+all are safe to repeat. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
 *The machine*: for how long a bare thread was not run meanwhile; 0 means less than 4 ms.",
         head: &["nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
         rows,

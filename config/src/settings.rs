@@ -95,7 +95,7 @@ pub struct Config {
     #[cfg_attr(feature = "clap", arg(long))]
     pub admit_by_hand: bool,
     /// A tag of this node, which the programs of the cluster can see; can be repeated. Voters are spread over the values of `zone`:
-    /// the node's rack, building or availability zone
+    /// the node's rack, building or availability zone. `leader-zone` names the zone that should lead
     #[cfg_attr(feature = "clap", arg(long = "tag", value_name = "NAME=VALUE"))]
     pub tag: Vec<String>,
     /// Time allowed for leaving the cluster after SIGTERM or SIGINT, in seconds (default: 10). Also accepted as --drain-timeout

@@ -548,6 +548,11 @@ impl Simulation {
         self.sim.set_max_message_latency(longest);
     }
 
+    /// Sets the time that each message between two nodes takes from now on, in whole milliseconds.
+    pub fn set_link_latency(&self, a: &NodeId, b: &NodeId, latency: Duration) {
+        self.sim.set_link_latency(a.as_str(), b.as_str(), latency);
+    }
+
     /// Cuts the link from one node to another, in this direction only. Messages on their way are lost.
     pub fn cut_one_way(&mut self, from: &NodeId, to: &NodeId) {
         if from != to && self.cuts.insert((from.clone(), to.clone())) {

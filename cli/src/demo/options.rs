@@ -123,7 +123,7 @@ impl Preset {
         if self == Self::Wan { 90 } else { 10 }
     }
 
-    /// Target times until the shards of a killed node are served again: for a follower, and for the leader.
+    /// Targets for the longest wait of a request for the shards of a killed node: for a follower, and for the leader.
     pub(crate) fn recovery_targets(self) -> (Duration, Duration) {
         let (node, leader) = match self {
             Self::Fast => (200, 300),

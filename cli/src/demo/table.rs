@@ -38,13 +38,13 @@ fn lines(
     writeln!(out)?;
     writeln!(
         out,
-        "{:<18} {:<5} {:>8} {:>10} {:>8} {:>10} {:>10} {:>8} {:>6} {:>6} {:>8}",
+        "{:<18} {:<5} {:>8} {:>10} {:>10} {:>8} {:>10} {:>8} {:>6} {:>6} {:>8}",
         "fault",
         "node",
         "at",
         "recovered",
-        "target",
         "stall",
+        "target",
         "stall of",
         "stall of",
         "moved",
@@ -53,8 +53,18 @@ fn lines(
     )?;
     writeln!(
         out,
-        "{:<18} {:<5} {:>8} {:>10} {:>8} {:>10} {:>10} {:>8} {:>6} {:>6} {:>8}",
-        "", "", "ms", "ms", "ms", "of moved", "the others", "the log", "", "moves", "stall ms"
+        "{:<18} {:<5} {:>8} {:>10} {:>10} {:>8} {:>10} {:>8} {:>6} {:>6} {:>8}",
+        "",
+        "",
+        "ms",
+        "ms",
+        "of moved",
+        "for both",
+        "the others",
+        "the log",
+        "",
+        "moves",
+        "stall ms"
     )?;
     for fault in &report.faults {
         row(out, fault, options)?;
@@ -126,12 +136,15 @@ fn lines(
 fn row(out: &mut String, fault: &FaultReport, options: &Options) -> std::fmt::Result {
     let (node, leader) = options.preset.recovery_targets();
     let target = match fault.kind {
-        Kind::KillNode => format!("<={}", node.as_millis()),
-        Kind::KillLeader => format!("<={}", leader.as_millis()),
-        _ => "-".to_owned(),
+        Kind::KillNode => Some(node.as_millis() as f64),
+        Kind::KillLeader => Some(leader.as_millis() as f64),
+        _ => None,
     };
     let stall = |stall: Option<f64>| stall.map_or("-".to_owned(), |ms| format!("{ms:.1}"));
     let mark = |missed: bool| if missed { "!" } else { "" };
+    // The target is for what a request experiences, which can take longer than the recovery.
+    let waited = fault.stall_ms_moved.unwrap_or(0.0).max(fault.recovered_ms);
+    let is_late = target.is_some_and(|target| waited > target);
     let unmoved = fault
         .stall_ms_unmoved
         .is_some_and(|ms| ms >= STALL_TARGET_MS);
@@ -143,13 +156,13 @@ fn row(out: &mut String, fault: &FaultReport, options: &Options) -> std::fmt::Re
     );
     writeln!(
         out,
-        "{:<18} {:<5} {:>8.0} {:>10.1} {:>8} {:>10} {:>10} {:>8.1} {:>6} {:>6} {:>8.1}",
+        "{:<18} {:<5} {:>8.0} {:>10.1} {:>10} {:>8} {:>10} {:>8.1} {:>6} {:>6} {:>8.1}",
         fault.kind.to_string(),
         fault.node,
         fault.at_ms,
         fault.recovered_ms,
-        target,
-        stall(fault.stall_ms_moved),
+        format!("{}{}", stall(fault.stall_ms_moved), mark(is_late)),
+        target.map_or("-".to_owned(), |target| format!("<={target}")),
         unmoved,
         fault.log_stall_ms,
         moved,
@@ -175,13 +188,14 @@ mod tests {
     fn targets_stand_beside_what_was_measured_and_misses_are_marked() {
         let mut report = good();
         report.faults[0].moved = 206;
+        report.faults[0].stall_ms_moved = Some(1_196.0);
         report.faults[0].stall_ms_unmoved = Some(21.0);
         let text = table(&report, &options(), &Results::default(), 7);
         let row = text
             .lines()
             .find(|line| line.starts_with("kill a node"))
             .unwrap();
-        for expected in ["400.5", "<=450", "21.0!", "206!"] {
+        for expected in ["400.5", "1196.0!", "<=450", "21.0!", "206!"] {
             assert!(row.contains(expected), "{expected} is not in {row}");
         }
         let row = text

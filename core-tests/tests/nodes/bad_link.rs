@@ -20,7 +20,7 @@ pub(crate) enum Fate {
     Refused,
     /// The answer never arrives.
     Lost,
-    /// It opens only when the gate is unlocked, and the response never arrives.
+    /// It opens only when `connections` is unlocked, and the response never arrives.
     Stalled,
 }
 
@@ -31,6 +31,7 @@ pub(crate) struct BadLink {
     fate: watch::Sender<Fate>,
     /// No answer to a call arrives while this is locked.
     pub(crate) gate: Arc<Mutex<()>>,
+    pub(crate) connections: Mutex<()>,
 }
 
 impl BadLink {
@@ -40,6 +41,7 @@ impl BadLink {
             delay: watch::Sender::new(delay),
             fate: watch::Sender::new(Fate::Answered),
             gate: Arc::default(),
+            connections: Mutex::default(),
         })
     }
 
@@ -65,7 +67,7 @@ impl BadLink {
             });
         }
         if fate == Fate::Stalled {
-            drop(gate.lock().await);
+            drop(self.connections.lock().await);
         }
         let (peer, Stream { send, mut recv }) = self.transport.open_stream(to).await?;
         let (mut chunk, delay) = ([0; 4_096], self.delay.subscribe());

@@ -510,6 +510,55 @@ fn c7_a_call_to_a_paused_owner_reaches_its_successor() {
     });
 }
 
+/// Makes a call to an owner that has just frozen. Returns its result, and by how much it has outlasted the failover.
+async fn call_frozen_owner(
+    fate: Fate,
+    describe: fn(Request) -> Request,
+) -> (Result<Answer, CallError>, Duration) {
+    let mut world = three(17, &Diary::default()).await;
+    let frozen = world.followers().remove(0);
+    let link = BadLink::new(world.network.transport(), Duration::ZERO);
+    let caller = |builder: funk::Builder| builder.transport(link.clone()).non_member();
+    world.start_with(4, Storage::memory(), caller).await;
+    world.settled().await;
+    let (frozen, caller) = (&world.nodes[&frozen], &world.node(4).cluster);
+    let key = key_of(&frozen.cluster);
+    let shard = caller.shard_of(key.as_bytes()).unwrap();
+    if fate == Fate::Answered {
+        caller.call(get(&key)).await.unwrap();
+    }
+    link.set(fate);
+    let _connecting = (fate == Fate::Stalled).then(|| link.connections.try_lock().unwrap());
+    frozen.environment.pause();
+    let failover = async {
+        while caller.shard_map().owner(shard) == Some(frozen.cluster.instance()) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            link.set(Fate::Answered);
+        }
+        tokio::time::Instant::now()
+    };
+    let (result, moved_at) = tokio::join!(caller.call(describe(request(&key, "once"))), failover);
+    (result, moved_at.elapsed())
+}
+
+#[test]
+fn c7_a_call_that_its_caller_repeats_ends_with_the_failover() {
+    simulate(async {
+        let (result, late) = call_frozen_owner(Fate::Answered, Request::repeated_by_caller).await;
+        assert!(matches!(result, Err(CallError::Ambiguous(_))), "{result:?}");
+        assert!(late < Duration::from_millis(20), "{late:?}");
+    });
+}
+
+#[test]
+fn c7_a_call_that_was_not_sent_does_not_wait_for_a_dead_owner() {
+    simulate(async {
+        let (result, late) = call_frozen_owner(Fate::Stalled, |request| request).await;
+        assert_eq!(result.unwrap().body, "once");
+        assert!(late < Duration::from_millis(20), "{late:?}");
+    });
+}
+
 /// The former owner's rejection would be lost, so an attempt that was sent there would make the call ambiguous.
 #[test]
 fn c7_a_call_is_not_sent_if_its_shard_moves_while_it_connects() {
@@ -523,13 +572,13 @@ fn c7_a_call_is_not_sent_if_its_shard_moves_while_it_connects() {
         let (owner, caller) = (&world.node(3).cluster, &world.node(4).cluster);
         let key = key_of(owner);
         let shard = owner.shard_of(key.as_bytes()).unwrap();
-        let connecting = link.gate.lock().await;
+        let connecting = link.connections.lock().await;
         link.set(Fate::Stalled);
         let connect = async {
             while caller.shard_map().owner(shard) == Some(owner.instance()) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
+                link.set(Fate::Answered);
             }
-            link.set(Fate::Answered);
             drop(connecting);
         };
         let drain = world.node(1).cluster.drain(owner.node_id());

@@ -4,6 +4,7 @@
 mod acquiring;
 mod addresses;
 mod bad_link;
+mod barriers;
 mod clients;
 mod cluster;
 mod common;

@@ -5,6 +5,7 @@ mod conformance;
 mod determinism;
 mod fault_lists;
 mod faults;
+mod leader_placement;
 mod machines;
 mod panics;
 mod quic;

@@ -239,7 +239,7 @@ impl Builder {
     /// Sets a tag that the node starts with. [`Cluster::set_tag`] changes it later.
     ///
     /// The tag `zone` names the node's failure domain, such as a
-    /// rack or a building. Voters are spread over zones.
+    /// rack or a building. Voters are spread over zones, and `leader-zone` names the one that should lead.
     pub fn tag(mut self, name: &str, value: &str) -> Self {
         self.tags.push((name.to_owned(), value.to_owned()));
         self

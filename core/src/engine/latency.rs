@@ -22,6 +22,10 @@ pub(super) struct Latencies {
 }
 
 impl Engine {
+    pub(crate) fn slowest_round_trip(&self) -> Duration {
+        self.membership.slowest_round_trip()
+    }
+
     /// A report is a round trip and a disk's latency in one number. So the leader probes the slowest followers, to learn the
     /// round trip alone.
     pub(super) fn measure_followers(&mut self) -> Latencies {

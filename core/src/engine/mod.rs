@@ -18,6 +18,7 @@
 //! - `leader`: lease grants, hand-overs and the raft configuration. `admin`: operators' orders.
 //! - `map`: computing ([`placement`]) and encoding ([`map_encoding`]) shard maps.
 //! - `timeout_scale`: adaptive timeouts, from `latency`, `pauses` and `idle`.
+//! - `leader_placement`: which voter should lead.
 //! - `successor`: stopping a cluster that a recovery has replaced.
 //! - `stall`, `quorum` and `failover`: diagnostics for operators. `invariants`: what holds after every input.
 //!
@@ -45,6 +46,7 @@ mod invariants_tests;
 pub mod io;
 mod latency;
 mod leader;
+pub(crate) mod leader_placement;
 mod lifecycle;
 pub(crate) mod log;
 pub(crate) mod map;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
@@ -56,6 +57,8 @@ pub(crate) enum Command {
     },
     /// Sets the shards' weights. Acknowledged once the engine has received them.
     SetWeights(Option<Arc<[u32]>>, oneshot::Sender<()>),
+    /// Asks for gossip's longest round trip to a voter.
+    SlowestRoundTrip(oneshot::Sender<Duration>),
     /// Sets or lifts a node's cordon. Acknowledged once the engine has received it.
     SetCordon(NodeId, Option<Cordon>, oneshot::Sender<()>),
     /// The measured load of each shard.

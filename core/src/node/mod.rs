@@ -51,7 +51,7 @@ pub(crate) use conditions::Conditions;
 pub(crate) use counters::SharedCounters;
 use extension::{AsService, Extensions};
 use routing::{CallIds, ClockReading, Clocks, DedupTable, Handles, LeaseCell, ServingTable};
-use rpc::proposals::OpenWrites;
+use rpc::proposals::{Barriers, OpenWrites};
 pub(crate) use unacquired::Unacquired;
 
 /// The state of a node that more than one task needs.
@@ -105,6 +105,7 @@ pub(crate) struct Node {
     pub(crate) open_calls: OpenCalls,
     pub(crate) proposals: Semaphore,
     pub(crate) open_writes: OpenWrites,
+    pub(crate) barriers: Barriers,
     pub(crate) counters: SharedCounters,
     pub(crate) metrics: Metrics,
     /// Recent changes of the shard map.

@@ -49,6 +49,10 @@ pub(crate) fn extension_entry(bytes: &[u8]) -> Bytes {
     [MARK, &[EXTENSION], bytes].concat().into()
 }
 
+pub(crate) fn is_extension_entry(bytes: &[u8]) -> bool {
+    matches!(bytes.strip_prefix(MARK), Some([EXTENSION, ..]))
+}
+
 pub(crate) struct CombinedState {
     application: Box<dyn ReplicatedState>,
     /// With a snapshot of its initial state.

@@ -10,6 +10,7 @@ use futures_util::stream::{BoxStream, StreamExt, unfold};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
+use tokio::sync::watch;
 
 use super::log_store::size;
 use super::timers::NonVoters;
@@ -27,17 +28,36 @@ const MAX_HELD_BYTES: usize = 32 << 10;
 type Request = AppendEntriesRequest<TypeConfig>;
 type Requests = BoxStream<'static, Request>;
 
+/// The last committed entry for which a barrier has waited (rule R7). Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Awaited(watch::Sender<Option<LogId>>);
+
+impl Awaited {
+    /// Makes this entry urgent.
+    pub(super) fn raise(&self, entry: LogId) {
+        self.0.send_if_modified(|awaited| {
+            let is_later = Some(entry) > *awaited && !mutated(Mutant::AwaitedEntriesHeld);
+            if is_later {
+                *awaited = Some(entry);
+            }
+            is_later
+        });
+    }
+}
+
 /// Filters the requests of one replication stream. `heartbeat` is the configured interval.
 pub(super) fn defer(
     requests: Requests,
     member: RaftId,
     non_voters: NonVoters,
+    awaited: &Awaited,
     heartbeat: Duration,
 ) -> Requests {
     let deferral = Deferral {
         requests,
         member,
         non_voters,
+        awaited: awaited.0.subscribe(),
         heartbeat,
         sent: None,
     };
@@ -49,6 +69,7 @@ struct Deferral {
     requests: Requests,
     member: RaftId,
     non_voters: NonVoters,
+    awaited: watch::Receiver<Option<LogId>>,
     heartbeat: Duration,
     /// `None` before the first request.
     sent: Option<Sent>,
@@ -71,7 +92,11 @@ impl Deferral {
         let mut request = self.requests.next().await?;
         // A notice needs no timer, because heartbeats carry the commit index too.
         while request.entries.is_empty() && self.may_hold(&request) {
-            request = self.requests.next().await?;
+            tokio::select! {
+                biased;
+                next = self.requests.next() => request = next?,
+                Ok(()) = self.awaited.changed() => {}
+            }
         }
         if self.may_hold(&request) {
             self.gather(&mut request).await?;
@@ -96,6 +121,7 @@ impl Deferral {
                 biased;
                 () = &mut due => break,
                 next = self.requests.next() => next?,
+                Ok(()) = self.awaited.changed() => continue,
             };
             debug_assert_eq!(
                 next.prev_log_id,
@@ -108,8 +134,10 @@ impl Deferral {
     }
 
     fn may_hold(&self, request: &Request) -> bool {
-        let is_informed =
-            |sent: Sent| sent.committed >= sent.urgent || mutated(Mutant::UrgentCommitHeld);
+        let awaited = *self.awaited.borrow();
+        let is_informed = |sent: Sent| {
+            sent.committed >= sent.urgent.max(awaited) || mutated(Mutant::UrgentCommitHeld)
+        };
         let entries = &request.entries;
         self.sent.is_some_and(is_informed)
             && (entries.is_empty()

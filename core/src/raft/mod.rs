@@ -204,6 +204,7 @@ struct LocalMember {
     accepted: AcceptedCluster,
     stores: Stores,
     non_voters: NonVoters,
+    awaited: deferral::Awaited,
     receivers: Receivers,
     reversions: Reversions,
     /// `None` without an extension.
@@ -266,6 +267,7 @@ impl RaftHandle {
             peers,
             accepted: accepted.clone(),
             non_voters: NonVoters::default(),
+            awaited: deferral::Awaited::default(),
             receivers: receivers.clone(),
             reversions: Reversions::default(),
             transfers: checkpoints.clone().map(Transfers::new),
@@ -309,6 +311,7 @@ impl RaftHandle {
             accepted,
             stores: stores.clone(),
             non_voters: network.non_voters.clone(),
+            awaited: network.awaited.clone(),
             receivers,
             reversions: network.reversions.clone(),
             transfers: network.transfers.clone(),

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::{Receivers, Sending};
-use super::deferral::defer;
+use super::deferral::{Awaited, defer};
 use super::log_store::SavedSnapshot;
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
@@ -77,6 +77,7 @@ pub(super) struct Network {
     pub(super) peers: Arc<dyn RaftPeers>,
     pub(super) accepted: AcceptedCluster,
     pub(super) non_voters: NonVoters,
+    pub(super) awaited: Awaited,
     pub(super) receivers: Receivers,
     pub(super) reversions: Reversions,
     pub(super) transfers: Option<Transfers>,
@@ -287,8 +288,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
     {
         let mut requests = requests.boxed();
         if !self.is_for_heartbeats {
-            let (member, non_voters) = (self.target.clone(), self.network.non_voters.clone());
-            requests = defer(requests, member, non_voters, self.network.timing.heartbeat);
+            let Network {
+                non_voters,
+                awaited,
+                timing,
+                ..
+            } = &self.network;
+            requests = defer(
+                requests,
+                self.target.clone(),
+                non_voters.clone(),
+                awaited,
+                timing.heartbeat,
+            );
         }
         stream_append_sequential(self, requests, option)
     }

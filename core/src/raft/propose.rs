@@ -1,14 +1,15 @@
-//! Appends entries to the log on the leader.
+//! Appends entries to the log on the leader, and confirms its commit index.
 
 use bytes::Bytes;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
+use openraft::{ReadPolicy, ServerState};
 
 use super::types::{Entry, Response, Urgency};
 use super::{LocalMember, RaftHandle};
 use crate::engine::log::entry::LogMessage;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::BoxFuture;
 use crate::types::ids::{Epoch, LogIndex, NodeId, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_LOG_MESSAGE_BYTES};
@@ -110,6 +111,28 @@ impl RaftHandle {
         };
         let (index, _) = self.0.write(term, Entry::new(&message)).await?;
         Ok(index)
+    }
+
+    /// An index at or above that of every entry that was committed before the call. `None` unless a quorum confirms that this node
+    /// still leads (rule R7).
+    pub(crate) fn read_index(&self) -> BoxFuture<'_, Option<LogIndex>> {
+        Box::pin(async {
+            if mutated(Mutant::DeposedLeaderAnswersBarrier) {
+                let metrics = self.0.raft.metrics();
+                let seen = metrics.borrow_watched();
+                return (seen.state == ServerState::Leader)
+                    .then_some(LogIndex(seen.local_committed?.index));
+            }
+            let confirmed = self
+                .0
+                .raft
+                .get_read_linearizer(ReadPolicy::ReadIndex)
+                .await
+                .ok()?;
+            let entry = *confirmed.read_log_id().log_id();
+            self.0.awaited.raise(entry);
+            Some(LogIndex(entry.index))
+        })
     }
 }
 

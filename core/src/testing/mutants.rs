@@ -256,6 +256,22 @@ declare_mutants! {
     GossipWithoutBackoff = "gossip-without-backoff",
     /// Transports compare node names without comparing clusters first (rule B4).
     NamesBeforeClusters = "names-before-clusters",
+    /// A call that its caller would repeat waits for an owner that seems dead (rule C7).
+    RepeatableCallWaits = "repeatable-call-waits",
+    /// So does a call that was not sent (rule C7).
+    UnsentCallWaits = "unsent-call-waits",
+    /// A commit of entities waits for a deposed leader until gossip suspects it (rule C7).
+    CommitWaitsForFormerLeader = "commit-waits-for-former-leader",
+    /// A leader answers a barrier without asking a quorum (rule R7).
+    DeposedLeaderAnswersBarrier = "deposed-leader-answers-barrier",
+    /// A barrier takes the result of a request that began before it (rule R7).
+    BarrierSharesEarlierRequest = "barrier-shares-earlier-request",
+    /// The leader holds back entries for which a barrier waits (rule R7).
+    AwaitedEntriesHeld = "awaited-entries-held",
+    /// Leadership moves after a single measurement (rule M23).
+    LeaderMovesAtOnce = "leader-moves-at-once",
+    /// Leadership moves to a voter that cannot reach another one (rule M23).
+    LeaderMovesToCutLink = "leader-moves-to-cut-link",
     /// A cluster keeps serving after it has met its recovered successor (rule B4a).
     SuccessorIgnored = "successor-ignored",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).

@@ -33,6 +33,7 @@ pub struct Request {
     pub(crate) body: Bytes,
     pub(crate) deadline: Duration,
     pub(crate) idempotent: bool,
+    pub(crate) is_repeated_by_caller: bool,
     pub(crate) metadata: Metadata,
 }
 
@@ -44,6 +45,7 @@ impl Request {
             body,
             deadline: DEFAULT_DEADLINE,
             idempotent: false,
+            is_repeated_by_caller: false,
             metadata: Metadata::default(),
         }
     }
@@ -78,6 +80,13 @@ impl Request {
     /// is never executed after the call has returned.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
+        self
+    }
+
+    /// Declares that the caller repeats the request if it is ambiguous, so that it need not wait for an owner that seems dead (rule C7).
+    #[doc(hidden)]
+    pub fn repeated_by_caller(mut self) -> Self {
+        self.is_repeated_by_caller = true;
         self
     }
 

@@ -14,6 +14,8 @@ use super::limits::{MAX_TAG_NAME_BYTES, MAX_TAG_VALUE_BYTES, MAX_TAGS, MAX_TAGS_
 pub const ENDPOINT_PREFIX: &str = "ep.";
 /// Name of the tag for a node's failure domain: a rack, a building, a region. Voters are spread over zones (rule M3).
 pub const ZONE_TAG: &str = "zone";
+/// Name of the tag for the zone in which the leader should be (rule M23).
+pub(crate) const LEADER_ZONE_TAG: &str = "leader-zone";
 /// Name of the tag for the application's version (rule T4).
 pub(crate) const VERSION_TAG: &str = "funk.version";
 /// Name of the tag of a node whose services prepare or transfer shards (rule T1).

@@ -75,6 +75,10 @@ pub mod since {
     pub const UPDATES_IN_PLACE: u8 = 7;
     /// Jobs store the errors of steps, races, events and results (rules W6 to W10). Indexes skip entities, and count.
     pub const WORKFLOWS: u8 = 7;
+    /// A leader confirms its commit index without an entry (rule R7).
+    pub const READ_INDEX: u8 = 7;
+    /// Voters measure their distances for the leader (rule M23).
+    pub const DISTANCES: u8 = 7;
 }
 
 /// The protocol versions that a node speaks: `oldest` to `newest`, both included.

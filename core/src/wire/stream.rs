@@ -54,6 +54,8 @@ pub enum StreamKind {
     Relayed = 19,
     /// The preparation of a move, or the transfer of shards' state. Since version 4.
     Move = 20,
+    /// A voter's round trips to the other voters. Since version 7.
+    Distances = 21,
 }
 
 impl StreamKind {
@@ -95,6 +97,7 @@ impl StreamKind {
             18 => Some(Self::Relay),
             19 => Some(Self::Relayed),
             20 => Some(Self::Move),
+            21 => Some(Self::Distances),
             _ => None,
         }
     }
@@ -226,6 +229,7 @@ pub(super) mod tests {
             StreamKind::Relay,
             StreamKind::Relayed,
             StreamKind::Move,
+            StreamKind::Distances,
         ];
         for (byte, kind) in (1..).zip(kinds) {
             assert_eq!(accept_bytes(&[byte, 1]).await, Ok(kind));

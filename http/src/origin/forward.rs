@@ -79,6 +79,8 @@ struct Forward<'a> {
     upgraded: Option<Task<hyper::Result<Response<Incoming>>>>,
     /// An owner may be handling the request.
     is_in_flight: bool,
+    /// The request is sent again if its outcome is unknown.
+    is_repeatable: bool,
     is_event_source: bool,
 }
 
@@ -122,6 +124,7 @@ pub(crate) async fn forward(
         tunnels: Vec::new(),
         upgraded: None,
         is_in_flight: false,
+        is_repeatable: false,
         is_event_source: is_event_source(head),
     };
     let id = forward.exchange.id;
@@ -152,6 +155,7 @@ pub(crate) async fn forward(
     };
     forward.accepts.declining = shared.tries_next_owner && content == RequestContent::Buffered;
     let is_repeatable = is_idempotent && content == RequestContent::Buffered;
+    forward.is_repeatable = is_repeatable;
     let is_lasting = is_grpc || content == RequestContent::Streamed;
     let _lasting = match is_lasting.then(|| forward.owner()).flatten() {
         Some(owner) => {
@@ -267,6 +271,8 @@ impl Forward<'_> {
         let mut call = self.accepts.add_to(call.deadline(timeout));
         if is_idempotent {
             call = call.idempotent();
+        } else if self.is_repeatable {
+            call = call.repeated_by_caller();
         }
         for (name, value) in self.trace.iter() {
             call = call.metadata(name, value.clone());

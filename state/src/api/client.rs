@@ -132,7 +132,12 @@ impl EntityClient {
         let remaining = || timeout.saturating_sub(environment.now().since(begun));
         loop {
             let error = match self
-                .attempt(request().service(SERVICE).deadline(time_left))
+                .attempt(
+                    request()
+                        .service(SERVICE)
+                        .repeated_by_caller()
+                        .deadline(time_left),
+                )
                 .await
             {
                 Ok(reply) => return Ok(reply),

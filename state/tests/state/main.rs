@@ -11,6 +11,7 @@ mod custody;
 mod disk;
 mod disk_space;
 mod evolution;
+mod failover;
 mod http;
 mod indexes;
 mod lapses;

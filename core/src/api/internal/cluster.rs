@@ -17,7 +17,7 @@ use crate::raft::combined_state::extension_entry;
 use crate::runtime::Environment;
 use crate::telemetry::status::EntityCounts;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::transport::Stream;
+use crate::transport::{BoxFuture, Stream};
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
@@ -79,6 +79,13 @@ impl Cluster {
     ) -> Result<Proposed, ProposeError> {
         let propose = proposals::propose(self.node(), None, extension_entry(bytes), urgency);
         self.environment().scope(propose).await
+    }
+
+    /// Returns once this node has applied every entry that was committed before the call (rule R7). It needs a node with a log, and
+    /// protocol version 7.
+    pub fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        self.node().usage.record();
+        Box::pin(self.environment().scope(proposals::barrier(self.node())))
     }
 
     /// Returns once this node has applied the entry at `index`. It needs a node with a log.

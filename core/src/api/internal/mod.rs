@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `ShardGuard::successor` | streams of `funk-http` that outlast a lease |
 //! | `ShardGuard::{resumable, make_final, fixed, resumed, run}`, `Service::is_resumable` | requests and entities that outlast a lease |
+//! | `Request::repeated_by_caller` | requests with receipts, in `funk-http` and `funk-state` |
 //! | `Environment::{candidate, promote, or_current_candidate}` | the tasks of new connections in `funk-quic` |
 //! | `ShardMap::{worker, assignment, apply_assignment, next}`, `Client::go_through_any_node` | tests |
 //!

@@ -321,6 +321,7 @@ impl Driver {
                 self.handle(Input::SetCordon { node, cordon });
                 let _ = done.send(());
             }
+            Command::SlowestRoundTrip(done) => _ = done.send(self.engine.slowest_round_trip()),
             Command::SetLoads(loads) => self.handle(Input::SetLoads(loads)),
             Command::SetSeedAddresses(addresses) => self.handle(Input::SeedsResolved(addresses)),
             Command::Order {

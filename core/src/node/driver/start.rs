@@ -17,7 +17,7 @@ use crate::node::extension::Extensions;
 use crate::node::moves::{self, Moves};
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
-use crate::node::rpc::{load, observe};
+use crate::node::rpc::{distances, load, observe};
 use crate::node::{Conditions, Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
 use crate::raft::{
     Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
@@ -172,6 +172,7 @@ async fn start_node(
         clocks: Clocks::new(settings.timing.clock_error),
         dedup: Arc::default(),
         open_writes: OpenWrites::new(&environment),
+        barriers: Default::default(),
         open_calls: OpenCalls::new(commands_sender),
         proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
         counters: SharedCounters::default(),
@@ -203,6 +204,12 @@ async fn start_node(
     }
     if is_member && settings.balance == Balance::Measured {
         node.spawn_supervised("the measurement of load", load::measure(node.clone()));
+    }
+    if settings.kind == MemberKind::Voter {
+        node.spawn_supervised(
+            "the placement of the leader",
+            distances::place_leader(node.clone()),
+        );
     }
     let hooks = Hooks::new(settings.timing.acquire_timeout);
     let driver = Driver::new(

@@ -104,6 +104,7 @@ impl ClientRequest {
             body: self.body,
             deadline: Duration::from_micros(self.time_left_us).min(MAX_CALL_DURATION),
             idempotent: self.idempotent,
+            is_repeated_by_caller: false,
             metadata: Metadata::default(),
         }
     }

@@ -94,7 +94,8 @@ pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
     }
 }
 
-async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
+/// One round trip over the direct link.
+pub(crate) async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
     let (peer, stream) = node.rpc.connect(to).await?;
     // Protocol version 1 has no clock query, so a successful connection counts as a response.
     if peer.version >= since::EXACT_CALLS {

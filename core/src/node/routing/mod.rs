@@ -42,6 +42,7 @@ pub(crate) use extension_streams::open as open_extension_stream;
 pub(crate) use handles::{Handle, Handles, Installed};
 pub(crate) use incoming::{serve, work};
 pub(crate) use lease_cell::LeaseCell;
+pub(crate) use links::probe;
 pub(crate) use outgoing::call;
 pub(crate) use resumption::Resumption;
 pub(crate) use serving_table::{Entry, ServingTable, TableRef};

@@ -10,6 +10,6 @@ pub(super) const CLOCK_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to keep waiting for a response from a former owner (rule C7). It drained before the shard's epoch changed, so if it
 /// is alive, its response is already in flight. The same holds for a node whose address has changed.
 pub(crate) const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a call that is not idempotent waits for an owner that seems dead (rule C7). If the owner has only paused, its rejection
+/// How long a call that cannot be repeated waits for an owner that seems dead (rule C7). If the owner has only paused, its rejection
 /// lets the call go to the next owner.
 pub(super) const SILENT_OWNER_TIMEOUT: Duration = Duration::from_secs(1);

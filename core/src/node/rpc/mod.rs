@@ -3,6 +3,7 @@
 //! This file dispatches incoming streams. Each kind of RPC has a file with both its sides, and calls are in [`routing`].
 
 pub mod cordon;
+pub(crate) mod distances;
 mod events;
 pub(crate) mod history;
 pub(crate) mod load;
@@ -175,6 +176,7 @@ async fn respond(
         StreamKind::Order => boxed(orders::serve(node, from, request)),
         StreamKind::Leave => boxed(ready(Some(orders::leave(node)))),
         StreamKind::Events => boxed(events::serve(node, request)),
+        StreamKind::Distances => boxed(distances::serve(node, request)),
         StreamKind::Load => boxed(ready(Some(load::serve(node)))),
     };
     let response = loop {

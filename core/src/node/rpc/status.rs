@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::send::query_with;
+use crate::engine::leader_placement::zone_warning;
 use crate::engine::zone_risk;
 use crate::node::{Node, Status};
 use crate::telemetry::status::{Failover, MemberStatus, NodeStatus, REQUEST, encode_for, read};
@@ -166,6 +167,9 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
     }
     if let Some(reason) = zone_risk(&status.members, &status.voters) {
         all.push(Condition::new("zones", Effect::Warning, reason));
+    }
+    if let Some(reason) = zone_warning(&status.tags, &status.members, &status.voters) {
+        all.push(Condition::new("leader-zone", Effect::Warning, reason));
     }
     if let Some(reason) = status.failover.warning() {
         all.push(Condition::new("failover", Effect::Warning, reason));

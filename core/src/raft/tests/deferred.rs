@@ -1,4 +1,4 @@
-//! Entries for which no member waits (rule R6).
+//! Entries for which no member waits (rule R6), until a barrier does (rule R7).
 
 use super::heartbeats::{requests_to, with_a_non_voter};
 use super::*;
@@ -79,5 +79,37 @@ fn r6_held_entries_survive_a_lost_link_and_a_promotion() {
         cluster
             .until("all entries", |c| applied(c) == [116; 2])
             .await;
+    });
+}
+
+#[test]
+fn r7_a_read_index_writes_nothing_and_releases_held_entries() {
+    simulate(async {
+        let mut cluster = with_a_non_voter(5).await;
+        let first = cluster.nodes[&1].handle.read_index().await.unwrap();
+        for round in 1..=10 {
+            defer(&cluster, 2).await;
+            let index = cluster.nodes[&1].handle.read_index().await.unwrap();
+            assert_eq!(index.0, first.0 + 2 * round as u64);
+            cluster.run_for(5 * MS).await;
+            assert_eq!(applied(&cluster), [2 * round; 2]);
+        }
+    });
+}
+
+#[test]
+fn r7_a_deposed_leader_gives_no_read_index() {
+    simulate(async {
+        let mut cluster = Cluster::formed(6, 3).await;
+        let former = cluster.leader().unwrap();
+        assert!(cluster.nodes[&former].handle.read_index().await.is_some());
+        cluster.isolate(former);
+        cluster.run_for(1_000 * MS).await;
+        let mut appended = 0;
+        for other in (1..=3).filter(|n| *n != former) {
+            appended += usize::from(cluster.append(other, "later").await.is_ok());
+        }
+        assert_eq!(appended, 1);
+        assert_eq!(cluster.nodes[&former].handle.read_index().await, None);
     });
 }

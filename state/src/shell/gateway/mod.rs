@@ -167,6 +167,14 @@ impl Gateway {
     }
 
     /// Waits until reads see all that any node has acknowledged. Those of a database always do.
+    pub(super) async fn barrier(&self) -> Result<(), StoreError> {
+        match &self.log {
+            Some(log) => log.barrier().await,
+            None => Ok(()),
+        }
+    }
+
+    /// A [barrier](Self::barrier) that writes an entry, and so also follows those that the leader has yet to commit.
     pub(super) async fn refresh(&self) -> Result<(), StoreError> {
         if let Some(log) = &self.log {
             log.claim(&[]).await?;

@@ -51,7 +51,7 @@ impl Records {
     /// those of indexes (rule X2), and arriving messages.
     pub(crate) async fn barrier(&self) -> Result<(), Error> {
         if self.gateway.reads_locally() && !mutated(Mutant::QuerySkipsBarrier) {
-            let applied = self.gateway.request(self.gateway.refresh()).await;
+            let applied = self.gateway.request(self.gateway.barrier()).await;
             applied.map_err(|_| self.custody.unavailable())?;
         }
         Ok(())

@@ -40,6 +40,7 @@ use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
 use funk::internal::extension_state::Urgency;
+use funk::versions::since;
 use funk::wal::volume::{Lane, Volume};
 use funk::{Cluster, ProposeError, Proposed, ShardId};
 
@@ -160,10 +161,24 @@ impl LogStore {
         })
     }
 
+    /// Waits until the table has all that any node has acknowledged.
+    pub(crate) async fn barrier(&self) -> Result<(), StoreError> {
+        let cluster = self.cluster()?;
+        if cluster.cluster_version() >= since::READ_INDEX {
+            let passed = cluster.barrier().await;
+            return passed.map_err(|error| StoreError::NotApplied(error.to_string()));
+        }
+        // An empty claim changes nothing, so it is repeated if its leader is lost.
+        match self.claim(&[]).await {
+            Err(StoreError::Unknown(_)) => self.claim(&[]).await.map(drop),
+            claimed => claimed.map(drop),
+        }
+    }
+
     /// Waits for a deferred commit. The barrier only makes the leader announce it sooner, so it may fail.
     async fn catch_up(&self, index: LogIndex) -> Result<(), StoreError> {
         let (cluster, store) = (self.cluster()?, self.clone());
-        let barrier = async move { drop(store.claim(&[]).await) };
+        let barrier = async move { drop(store.barrier().await) };
         drop(cluster.environment().spawn(barrier));
         let applied = cluster.applied(index).await;
         applied.map_err(|error| StoreError::NotApplied(error.to_string()))

@@ -1,5 +1,6 @@
 //! When a caller stops waiting for an owner (rule C7).
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use super::Owner;
@@ -13,15 +14,35 @@ use crate::types::ids::{PeerAddr, ShardId};
 use crate::types::time::Time;
 
 /// Whether the owner has become unreachable or lost the shard since it was looked up.
-pub(super) fn is_outdated(node: &Node, shard: ShardId, owner: &Owner) -> bool {
+fn is_outdated(node: &Node, shard: ShardId, owner: &Owner) -> bool {
     let routes = node.routes.load();
     let is_gone = routes.unreachable.contains(&owner.instance.node);
     (is_gone || routes.map.epoch(shard) > owner.epoch) && !mutated(Mutant::SentToFormerOwner)
 }
 
+/// Awaits a step that precedes the sending, unless the owner goes meanwhile. Sending to it then could make the call ambiguous.
+pub(super) async fn unless_outdated<F: Future>(
+    node: &Node,
+    shard: ShardId,
+    owner: &Owner,
+    step: Pin<&mut F>,
+) -> Result<F::Output, String> {
+    let outdated = async {
+        let mut changes = node.changes.subscribe();
+        _ = changes.wait_for(|_| is_outdated(node, shard, owner)).await;
+    };
+    let done = tokio::select! {
+        biased;
+        done = step => Some(done),
+        () = outdated, if !mutated(Mutant::UnsentCallWaits) => None,
+    };
+    done.filter(|_| !is_outdated(node, shard, owner))
+        .ok_or_else(|| "it is gone or no longer owns the shard".to_owned())
+}
+
 /// Resolves, with the reason, when the caller should stop waiting for this owner (rule C7).
 ///
-/// If the owner is suspected, or a newer map has dropped it as dead, that is at once for an idempotent call, and after
+/// If the owner is suspected, or a newer map has dropped it as dead, that is at once for a call that can be repeated, and after
 /// [`SILENT_OWNER_TIMEOUT`] for any other. It is after [`FINAL_RESPONSE_TIMEOUT`] if the shard's epoch has changed for another reason,
 /// or the owner has left or changed its address.
 pub(super) async fn abandoned(
@@ -29,7 +50,7 @@ pub(super) async fn abandoned(
     shard: ShardId,
     owner: &Owner,
     addr: &PeerAddr,
-    is_idempotent: bool,
+    is_repeatable: bool,
 ) -> String {
     let mut changes = node.changes.subscribe();
     let (mut final_response_until, mut silent_until) = (None, None);
@@ -44,7 +65,7 @@ pub(super) async fn abandoned(
         let has_moved = routes.has_moved(addr);
         let changed = if is_silent && !has_moved {
             let until: Time = *silent_until.get_or_insert(now + SILENT_OWNER_TIMEOUT);
-            if is_idempotent || until <= now || mutated(Mutant::SilenceEndsCalls) {
+            if is_repeatable || until <= now || mutated(Mutant::SilenceEndsCalls) {
                 return format!("{name} stopped responding");
             }
             let waited = node

@@ -1,8 +1,9 @@
 //! One attempt of a call: the request to the owner and its response, directly or through a relay.
 
+use std::pin::pin;
 use std::sync::Arc;
 
-use super::abandon::is_outdated;
+use super::abandon::unless_outdated;
 use super::{Delivery, Owner};
 use crate::node::Node;
 use crate::node::routing::call_ids::CallId;
@@ -57,13 +58,16 @@ impl Exchange<'_> {
             node.counters.add("malformed call responses");
             format!("malformed response from {}", owner.instance.node)
         };
-        let _permit = node.rpc.acquire(to, Some(&*delivery.request.service)).await;
+        let shard = message.shard;
+        let _permit = {
+            let acquire = pin!(node.rpc.acquire(to, Some(&*delivery.request.service)));
+            unless_outdated(node, shard, owner, acquire).await?
+        };
         loop {
-            let mut pooled = self.checkout(node, to).await?;
-            // Connecting takes time. Sending to an owner that has gone meanwhile could make the call ambiguous (rule C7).
-            if is_outdated(node, message.shard, owner) {
-                return Err("it is gone or no longer owns the shard".to_owned());
-            }
+            let mut pooled = {
+                let checkout = pin!(self.checkout(node, to));
+                unless_outdated(node, shard, owner, checkout).await??
+            };
             let (peer, is_used) = (pooled.peer.clone(), pooled.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
@@ -89,7 +93,8 @@ impl Exchange<'_> {
                     let (peer, stream) = node.rpc.connect(to).await?;
                     Ok((query_clock(stream, &peer).await?, peer.instance))
                 };
-                let response = node.environment.timeout(CLOCK_QUERY_TIMEOUT, query).await;
+                let query = pin!(node.environment.timeout(CLOCK_QUERY_TIMEOUT, query));
+                let response = unless_outdated(node, shard, owner, query).await?;
                 let response = response.ok_or("the query for its clock timed out")?;
                 let (reading, instance) = response.map_err(describe)?;
                 let received_at = node.environment.now();

@@ -507,8 +507,9 @@ async fn call_remote(
     };
     let result = {
         let rerouted = pin!(links::rerouted(node, name, via.as_ref(), check_after));
-        let is_idempotent = delivery.request.idempotent;
-        let abandoned = pin!(abandoned(node, shard, &owner, peer, is_idempotent));
+        let is_repeatable = delivery.request.idempotent
+            || delivery.request.is_repeated_by_caller && !mutated(Mutant::RepeatableCallWaits);
+        let abandoned = pin!(abandoned(node, shard, &owner, peer, is_repeatable));
         let exchanged = pin!(exchange.run(node, delivery, peer, &owner, id, message));
         tokio::select! {
             biased;

@@ -13,11 +13,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::open_writes::WriteId;
-use super::{ProposeRequest, ProposeResponse, append_in, send};
+use super::{ProposeRequest, ProposeResponse, append_in, send, term_ended};
 use crate::node::Node;
 use crate::raft::AppendError;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::ids::{ShardId, Term};
+use crate::types::ids::ShardId;
 use crate::types::time::Time;
 
 /// Backoff before a fence is requested again.
@@ -68,12 +68,6 @@ async fn fence_until_settled(node: &Arc<Node>, shard: ShardId) {
             node.environment.sleep(BACKOFF).await;
         }
     }
-}
-
-/// Resolves when the node learns of another term.
-async fn term_ended(node: &Node, term: Term) {
-    let mut changes = node.changes.subscribe();
-    while node.routes.load().leader_term == term && changes.changed().await.is_ok() {}
 }
 
 /// Requests one fence. Returns whether all writes numbered below `below` are now applied here or will never be.

@@ -6,6 +6,7 @@
 //! A guarded proposal that is abandoned, or whose response is lost, is an *open write*: it may still be applied. It is
 //! [settled](fences) before the next request on its shard is served (rule C5).
 
+mod barrier;
 mod fences;
 mod open_writes;
 
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::Routes;
 use crate::node::Node;
 use crate::node::routing::FINAL_RESPONSE_TIMEOUT;
+use crate::raft::combined_state::is_extension_entry;
 use crate::raft::{AppendError, Urgency};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{PROPOSE_DEADLINE, ProposeError, Proposed};
@@ -27,6 +29,7 @@ use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
 use crate::types::versions::since;
 use crate::wire::{Content, NotSent, RpcError, decode, encode};
+pub(crate) use barrier::{Barriers, barrier};
 pub(crate) use fences::settle;
 pub(crate) use open_writes::OpenWrites;
 use open_writes::{Write, WriteId};
@@ -42,17 +45,28 @@ struct ProposeRequest {
     id: Option<WriteId>,
     /// Since protocol version 6.
     urgency: Urgency,
+    /// Appends nothing, and has no other content. Its encoding is empty. Since protocol version 7.
+    is_barrier: bool,
 }
 
 impl ProposeRequest {
+    fn barrier() -> Self {
+        Self {
+            is_barrier: true,
+            ..Self::default()
+        }
+    }
+
     fn encode(&self, version: u8) -> Bytes {
         let Self {
             guard,
             bytes,
             id,
             urgency,
+            is_barrier,
         } = self;
         match version {
+            _ if *is_barrier => Bytes::new(),
             since::POOLED_PROPOSALS.. => encode(&(guard, bytes, id, urgency)),
             since::EXACT_CALLS.. => encode(&(guard, bytes, id)),
             _ => encode(&(guard, bytes)),
@@ -60,6 +74,9 @@ impl ProposeRequest {
     }
 
     fn decode(request: &[u8], version: u8) -> Option<Self> {
+        if request.is_empty() && version >= since::READ_INDEX {
+            return Some(Self::barrier());
+        }
         let ((guard, bytes), rest) = postcard::take_from_bytes(request).ok()?;
         let (id, urgency) = match version {
             since::POOLED_PROPOSALS.. => decode(rest)?,
@@ -71,6 +88,7 @@ impl ProposeRequest {
             bytes,
             id,
             urgency,
+            is_barrier: false,
         })
     }
 }
@@ -87,6 +105,8 @@ enum ProposeResponse {
     Unknown(String),
     /// The fence is set: the proposer's earlier writes either precede this entry or are rejected. Since version 2.
     Settled(LogIndex),
+    /// No later entry was committed when the barrier arrived. Since version 7.
+    ReadIndex(LogIndex),
 }
 
 /// The outcome of one attempt.
@@ -117,8 +137,8 @@ pub(crate) async fn propose(
     let request = ProposeRequest {
         guard,
         bytes,
-        id: None,
         urgency,
+        ..ProposeRequest::default()
     };
     let attempts = retry(node, request, &mut write);
     let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
@@ -172,6 +192,12 @@ async fn retry(
     }
 }
 
+/// Resolves when the node learns of another term.
+async fn term_ended(node: &Node, term: Term) {
+    let mut changes = node.changes.subscribe();
+    while node.routes.load().leader_term == term && changes.changed().await.is_ok() {}
+}
+
 async fn back_off(node: &Node, changes: &mut tokio::sync::watch::Receiver<u64>) {
     let _ = node.environment.timeout(BACKOFF, changes.changed()).await;
 }
@@ -215,10 +241,15 @@ async fn send(
             }
         }
     };
+    // Rule C7: the store of the entities sends an ambiguous entry again, so waiting for a former leader would only delay it.
+    let is_repeated = request.guard.is_none()
+        && is_extension_entry(&request.bytes)
+        && !mutated(Mutant::CommitWaitsForFormerLeader);
+    let term = is_repeated.then_some(routes.leader_term);
     let result: Result<Option<Bytes>, RpcError> = tokio::select! {
         biased;
         result = exchange => result,
-        reason = abandoned(node, leader, to) => {
+        reason = abandoned(node, leader, to, term) => {
             return match is_sent {
                 true => ProposeResponse::Unknown(reason.to_owned()),
                 false => ProposeResponse::NotLeader,
@@ -236,8 +267,13 @@ async fn send(
 }
 
 /// Resolves when the leader is suspected, or [`FINAL_RESPONSE_TIMEOUT`] after it has left or changed its address (rule C7). It may
-/// have appended the entry, but no response will arrive.
-async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
+/// have appended the entry, but no response will arrive. With a `term`, it also resolves when another node leads a later one.
+async fn abandoned(
+    node: &Node,
+    leader: &NodeId,
+    at: &PeerAddr,
+    term: Option<Term>,
+) -> &'static str {
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
@@ -247,6 +283,10 @@ async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str 
         }
         if routes.unreachable.contains(leader) {
             return "it stopped responding";
+        }
+        let has_successor = routes.leader.as_ref().is_some_and(|now| now != leader);
+        if has_successor && term.is_some_and(|term| term < routes.leader_term) {
+            return "another node leads now";
         }
         if routes.has_moved(at) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
@@ -287,15 +327,16 @@ async fn interpret(
         ProposeResponse::Unknown(reason) => {
             Err(ProposeError::Ambiguous(format!("{leader}: {reason}")))
         }
-        ProposeResponse::Settled(_) => Err(ProposeError::Ambiguous(format!(
-            "{leader} sent an unexpected response"
-        ))),
+        ProposeResponse::Settled(_) | ProposeResponse::ReadIndex(_) => Err(
+            ProposeError::Ambiguous(format!("{leader} sent an unexpected response")),
+        ),
     })
 }
 
 /// Appends on this node, if it leads.
 async fn append(node: &Arc<Node>, request: ProposeRequest) -> ProposeResponse {
     match request.id {
+        _ if request.is_barrier => barrier::serve(node).await,
         Some(id) => fences::append(node, request, id).await,
         None => append_in(node, None, request).await,
     }
@@ -343,12 +384,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_barrier_is_an_empty_request_since_version_7() {
+        assert_eq!(ProposeRequest::barrier().encode(7), "");
+        assert_eq!(
+            ProposeRequest::decode(&[], 7),
+            Some(ProposeRequest::barrier())
+        );
+        assert_eq!(ProposeRequest::decode(&[], 6), None);
+        assert_eq!(encode(&ProposeResponse::ReadIndex(LogIndex(9)))[..], [6, 9]);
+    }
+
+    #[test]
     fn each_version_has_its_encoding_of_a_request() {
         let request = |urgency| ProposeRequest {
             guard: Some((ShardId(3), Epoch(4))),
             bytes: "x".into(),
-            id: None,
             urgency,
+            ..ProposeRequest::default()
         };
         for (version, golden, urgency) in [
             (1, &[1, 3, 4, 1, b'x'][..], Urgency::Immediate),
