@@ -113,6 +113,8 @@ impl ShardLayer {
     /// The layer detects a queue by latencies that rise with the number of requests, so slow handlers, long polls and streams are
     /// not limited. A sudden burst of them may be delayed by about a second.
     ///
+    /// The requests for an entity whose lock cannot keep up have a queue of their own, with the same timeout.
+    ///
     /// With `None` every request reaches the application at once. That is the default, but an `App` of the crate `funk-cluster`
     /// sets [`DEFAULT_QUEUE_TIMEOUT`](crate::DEFAULT_QUEUE_TIMEOUT).
     pub fn queue_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
@@ -162,6 +164,11 @@ where
 
 #[doc(hidden)]
 impl ShardLayer {
+    /// See [`Key::may_be_secret`].
+    pub fn has_secret_keys(&self) -> bool {
+        self.key.may_be_secret()
+    }
+
     /// Gives each request an identity, and repeats it on a new owner whatever its method.
     pub fn identify(mut self, identify: Arc<Identify>) -> Self {
         self.identify = Some(identify);

@@ -19,4 +19,10 @@ funk::declare_mutants! {
     NothingShed = "nothing-shed",
     /// A pause of the owner counts as waiting (rule Q5).
     PauseCountsAsWaiting = "pause-counts-as-waiting",
+    /// A request that waits for a lock stays in the backlog (rule Q8).
+    LockWaitsCount = "lock-waits-count",
+    /// All requests for a busy key go on to its lock (rule Q8).
+    KeyWithoutQueue = "key-without-queue",
+    /// Requests wait for the window behind all those of a frequent key (rule Q9).
+    OneLaneForAllKeys = "one-lane-for-all-keys",
 }

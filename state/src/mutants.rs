@@ -37,6 +37,14 @@ funk::declare_mutants! {
     BudgetDropsReceipt = "budget-drops-receipt",
     /// A request that has failed and changed nothing gets a receipt (rule E12).
     FailureGetsReceipt = "failure-gets-receipt",
+    /// A new owner does not read the oldest period of receipts (rule E34).
+    PeriodSkipped = "period-skipped",
+    /// A receipt is looked for only in periods (rule E34).
+    SingleReceiptMissed = "single-receipt-missed",
+    /// A period is deleted when its first receipt expires (rule E35).
+    PeriodDeletedEarly = "period-deleted-early",
+    /// A backup lacks the receipts that are in periods (rule E36).
+    BackupOmitsPeriods = "backup-omits-periods",
     /// A recorded response is replayed to a caller with other credentials (rule E13).
     ReplaysToAnyCaller = "replays-to-any-caller",
     /// A read of rows misses changes that are not durable yet (rule E14).
@@ -159,6 +167,12 @@ funk::declare_mutants! {
     BegunStepUnmarked = "begun-step-unmarked",
     /// A job that is started again keeps the outcome of its predecessor (rule W10).
     OutcomeOutlivesRestart = "outcome-outlives-restart",
+    /// A page has the result of a step that must yield its stored errors first (rule W11).
+    ReplaySkipsErrors = "replay-skips-errors",
+    /// An attempt takes the rows that it has not read for missing (rule W12).
+    UnreadStepsMissing = "unread-steps-missing",
+    /// A batch leaves out the deletion of an inbox that the store has (rule E37).
+    StoredInboxStays = "stored-inbox-stays",
     /// An entity is left out of an index without a row that records the omission (rule X5).
     SkippedEntityUnreported = "skipped-entity-unreported",
     /// The version of an index falls while a program still has the newer one (rule X6).
@@ -229,4 +243,8 @@ funk::declare_mutants! {
     CauseNotDurable = "cause-not-durable",
     /// A rejected message is consumed without being kept (rule E29).
     RejectedMessageLost = "rejected-message-lost",
+    /// Background work runs at full speed while it slows requests (rule E32).
+    BurstsUnpaced = "bursts-unpaced",
+    /// A full table of activity drops keys whatever their figures (rule E33).
+    TopForgetsBusyKeys = "top-forgets-busy-keys",
 }

@@ -3,25 +3,27 @@
 mod backup;
 mod compact;
 mod connection;
+mod entities;
 mod failing;
 mod import;
 mod indexes;
 mod input;
 mod rejected;
+mod shards;
+mod top;
 mod usage;
 
 use std::path::PathBuf;
-use std::pin::pin;
 
 use clap::{Args, Subcommand};
-use funk::ShardId;
-use funk_state::{EntityClient, ErrorKind, Exported};
-use futures_util::{Stream, StreamExt, stream};
+use funk_state::{EntityClient, Exported};
+use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 use connection::Connection;
 use rejected::Action;
+use shards::{Shards, items};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -234,6 +236,17 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Print the kinds and keys with the most requests, lock time, rejections and written bytes in the last minute
+    Top {
+        /// How many keys to print for each of these measures
+        #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=funk_state::limits::MAX_TOP_KEYS as i64))]
+        limit: u8,
+        /// Print it as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Print what takes the space of the store: by kind and for the largest keys, as states, rows, messages and receipts
     Usage {
         /// How many of the largest keys to print
@@ -312,6 +325,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Timers { connection, .. }
     | Command::Jobs { connection, .. }
     | Command::Messages { connection, .. }
+    | Command::Top { connection, .. }
     | Command::Usage { connection, .. }
     | Command::Compact { connection, .. }
     | Command::Retry { connection, .. }
@@ -331,42 +345,33 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Import { connection, .. }) = &command;
     let (client, addresses) = connection.start()?;
     let result = match connection.shards(&client, &addresses).await {
-        Ok(shards) => execute(&command, &client.clone().into(), shards).await,
+        Ok(shards) => execute(&command, &client, &addresses, shards).await,
         Err(failure) => Err(failure),
     };
     client.close().await;
     result
 }
 
-async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Result<u8, Failure> {
+async fn execute(
+    command: &Command,
+    client: &funk::Client,
+    addresses: &[std::net::SocketAddr],
+    shards: u32,
+) -> Result<u8, Failure> {
+    let entities = &EntityClient::from(client.clone());
+    let all = Shards {
+        entities,
+        count: shards,
+    };
     match command {
         Command::Get {
             kind, key, rows, ..
-        } => match entities
-            .get(kind, key.clone())
-            .await
-            .map_err(Failure::error)?
-        {
-            Some(entity) if *rows => {
-                let rows = entities.export_rows(kind, key.clone().into());
-                let messages = entities.export_messages(kind, key.clone().into());
-                print_lines(stream::iter([Ok(entity)]).chain(rows).chain(messages)).await
-            }
-            Some(mut entity) => {
-                // So that importing the line keeps them.
-                entity.messages = match entities.waiting_messages_of(kind, key.clone()).await {
-                    Ok(found) => found.map(|found| found.waiting),
-                    // An owner before 0.1.1 has none.
-                    Err(error) if error.kind() == ErrorKind::Invalid => None,
-                    Err(error) => return Err(Failure::error(error)),
-                };
-                print_lines(stream::iter([Ok(entity)])).await
-            }
-            None => Err(Failure::error(format!(
-                "there is no {kind} {key:?}; `funk state list {kind}` shows the keys"
-            ))),
-        },
-        Command::Find { query, .. } => query.print(entities).await,
+        } => entities::get(all, kind, key, *rows).await,
+        Command::Find { query, .. } => {
+            // First, because a query would declare a listing of the mistyped kind.
+            all.check_kind(&query.kind).await?;
+            query.print(entities).await
+        }
         Command::Indexes {
             skipped: true,
             json,
@@ -376,21 +381,8 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
         Command::DropIndex { kind, name, .. } => {
             indexes::remove(entities, kind, name.as_deref()).await
         }
-        Command::Export { kind, .. } => {
-            print_all(entities, shards, kind.as_deref(), true, &line).await
-        }
-        Command::List { kind, json, .. } => {
-            let name = |entity: &Exported| match (&entity.key, &entity.key_hex, json) {
-                (Some(key), _, true) => {
-                    serde_json::json!({"kind": entity.kind, "key": key}).to_string()
-                }
-                (None, hex, true) => {
-                    serde_json::json!({"kind": entity.kind, "key_hex": hex}).to_string()
-                }
-                (_, _, false) => kind_and_key(entity),
-            };
-            print_all(entities, shards, kind.as_deref(), false, &name).await
-        }
+        Command::Export { kind, .. } => entities::export(all, kind.as_deref()).await,
+        Command::List { kind, json, .. } => entities::list(all, kind.as_deref(), *json).await,
         Command::Import {
             file,
             allow_delete,
@@ -403,12 +395,9 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             import::run(entities, file, options, *json).await
         }
         Command::Timers { json, .. } => {
-            failing::print(
-                shards,
-                async |shard| entities.failing_timers(shard).await,
-                failing::timer,
-                *json,
-            )
+            all.print(None, *json, |entities, shard, _| {
+                items(entities.failing_timers(shard))
+            })
             .await
         }
         Command::Jobs {
@@ -417,12 +406,14 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             json,
             ..
         } => {
-            let find = async |_| entities.jobs_of(kind, key.clone()).await;
-            failing::print(1, find, failing::job, *json).await
+            all.print_one(kind, *json, items(entities.jobs_of(kind, key.clone())))
+                .await
         }
         Command::Jobs { json, .. } => {
-            let find = async |shard| entities.jobs(shard).await;
-            failing::print(shards, find, failing::job, *json).await
+            all.print(None, *json, |entities, shard, _| {
+                items(entities.jobs(shard))
+            })
+            .await
         }
         Command::Messages {
             rejected: true,
@@ -431,20 +422,18 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             json,
             ..
         } => {
-            rejected::print(
-                entities.rejected_messages_of(kind, key.clone().into()),
-                *json,
-            )
-            .await
+            let messages = entities.rejected_messages_of(kind, key.clone().into());
+            all.print_one(kind, *json, messages.boxed()).await
         }
         Command::Messages {
             rejected: true,
             json,
             ..
         } => {
-            let all = stream::iter(0..shards)
-                .flat_map(|shard| entities.rejected_messages(ShardId(shard)));
-            rejected::print(all, *json).await
+            all.print(None, *json, |entities, shard, _| {
+                entities.rejected_messages(shard).boxed()
+            })
+            .await
         }
         Command::Resend { kind, key, id, .. } => {
             rejected::take(entities, kind, key, *id, Action::Resend).await
@@ -459,22 +448,24 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             kind: Some(kind),
             key: Some(key),
             ..
-        } => print_lines(entities.export_messages(kind, key.clone().into())).await,
+        } => {
+            let lines = entities.export_messages(kind, key.clone().into());
+            all.print_one(kind, true, lines.boxed()).await
+        }
         Command::Messages {
             waiting: true,
             json,
             ..
         } => {
-            let find = async |shard| entities.waiting_messages(shard).await;
-            failing::print(shards, find, failing::waiting, *json).await
+            all.print(None, *json, |entities, shard, _| {
+                items(entities.waiting_messages(shard))
+            })
+            .await
         }
         Command::Messages { json, .. } => {
-            failing::print(
-                shards,
-                async |shard| entities.failing_messages(shard).await,
-                failing::message,
-                *json,
-            )
+            all.print(None, *json, |entities, shard, _| {
+                items(entities.failing_messages(shard))
+            })
             .await
         }
         Command::Retry {
@@ -524,6 +515,7 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
                 Err(error) => Err(Failure::error(error)),
             }
         }
+        Command::Top { limit, json, .. } => top::print(client, addresses, *limit, *json).await,
         Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
         Command::Compact { json, .. } => compact::run(entities, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
@@ -543,20 +535,6 @@ async fn execute(command: &Command, entities: &EntityClient, shards: u32) -> Res
             "the cluster now uses the store that its nodes were started with",
         ),
     }
-}
-
-fn line(entity: &Exported) -> String {
-    serde_json::to_string(entity).expect("text and JSON always encode")
-}
-
-async fn print_lines(
-    lines: impl Stream<Item = Result<Exported, funk_state::Error>>,
-) -> Result<u8, Failure> {
-    let mut lines = pin!(lines);
-    while let Some(next) = lines.next().await
-        && crate::write_on([line(&next.map_err(Failure::error)?)])?
-    {}
-    Ok(0)
 }
 
 fn done(result: Result<(), funk_state::Error>, text: &str) -> Result<u8, Failure> {
@@ -579,48 +557,4 @@ fn progress(length: Option<u64>, template: &str) -> ProgressBar {
     length
         .map_or_else(ProgressBar::no_length, ProgressBar::new)
         .with_style(style)
-}
-
-async fn print_all(
-    entities: &EntityClient,
-    shards: u32,
-    kind: Option<&str>,
-    has_parts: bool,
-    line: &dyn Fn(&Exported) -> String,
-) -> Result<u8, Failure> {
-    let bar = progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
-    let mut all = pin!(
-        stream::iter(0..shards)
-            .inspect(|_| bar.inc(1))
-            .flat_map(|shard| match has_parts {
-                true => entities.export(ShardId(shard)).boxed(),
-                false => entities.list(ShardId(shard)).boxed(),
-            })
-    );
-    let (mut unreadable, mut is_empty) = (0, true);
-    while let Some(entity) = all.next().await {
-        let entity =
-            entity.map_err(|error| Failure::error(format!("the output is incomplete: {error}")))?;
-        if kind.is_none_or(|kind| kind == entity.kind) {
-            is_empty = false;
-            let mut rows = entity.part.iter().flat_map(|part| &part.rows);
-            unreadable += u64::from(entity.error.is_some() || rows.any(|row| row.error.is_some()));
-            if !crate::write_on([line(&entity)])? {
-                break;
-            }
-        }
-    }
-    bar.finish_and_clear();
-    // A kind that the program no longer has may still have entities. Reading any key shows whether it is registered.
-    if is_empty && let Some(kind) = kind {
-        entities.get(kind, "any").await.map_err(|error| {
-            Failure::error(format!("no entity has the kind {kind:?}: {error}. To write a file, redirect the output with >"))
-        })?;
-    }
-    match unreadable {
-        0 => Ok(0),
-        _ => Err(Failure::error(format!(
-            "{unreadable} entities cannot be read; in an export, their lines have an `error`"
-        ))),
-    }
 }

@@ -202,7 +202,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.node }} keeps shedding requests"
-          description: "Its application cannot keep up. Add workers or nodes, or look for a busy key. funk_http_shed_total has the rate."
+          description: "Its application or one key cannot keep up. `funk status` names such a key; otherwise add workers or nodes. funk_http_shed_total has the rate."
       - alert: FunkClockWrong
         expr: funk_condition{condition="clock"} == 1
         for: 5m

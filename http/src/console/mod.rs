@@ -17,11 +17,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bytes::Bytes;
 use funk::time::Time;
-use funk::{Cluster, NodeId};
+use funk::{Cluster, NodeId, Request, ShardId};
 use futures_util::stream::unfold;
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use http::{HeaderName, StatusCode};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+
+use crate::internal::TOP_SERVICE;
 
 /// How often pages get an update.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,6 +61,8 @@ struct Console {
     pages: Arc<Semaphore>,
     /// The latest update, which all pages share, and its time.
     latest: Mutex<(Time, Bytes)>,
+    /// The same for the busiest entities.
+    top: Mutex<Option<(Time, Result<Bytes, String>)>>,
 }
 
 /// The page at `/console`, and all that belongs to it.
@@ -79,11 +83,13 @@ pub(crate) fn pages(stage: Arc<dyn Stage>) -> Router {
         .route("/console/page.css", style)
         .route("/console/page.js", script)
         .route("/console/live", get(live))
+        .route("/console/top", get(top))
         .route("/console/act/{node}/{act}", post(act))
         .with_state(Arc::new(Console {
             stage,
             pages: Arc::new(Semaphore::new(MAX_PAGES)),
             latest: Mutex::default(),
+            top: Mutex::default(),
         }))
 }
 
@@ -139,6 +145,37 @@ impl Console {
             *latest = (now(), format!("data: {json}\n\n").into());
         }
         latest.1.clone()
+    }
+}
+
+async fn top(State(console): State<Arc<Console>>) -> Response {
+    let Some(cluster) = console.stage.cluster() else {
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    };
+    let now = || cluster.environment().now();
+    let mut cached = console.top.lock().await;
+    let is_fresh = |(at, _): &(Time, _)| (*at..*at + UPDATE_INTERVAL).contains(&now());
+    let latest = match cached.take().filter(is_fresh) {
+        Some(latest) => latest,
+        None => {
+            // Any owner collects the figures of all, but another may run an earlier release.
+            let map = cluster.shard_map();
+            let own = map.owned_by(cluster.instance()).next();
+            let request = Request::shard(own.map_or(ShardId(0), |(shard, _)| shard), "");
+            let answer = cluster
+                .call(request.service(TOP_SERVICE).idempotent())
+                .await;
+            let json = answer.map(|answer| answer.body);
+            (now(), json.map_err(|error| format!("{error}\n")))
+        }
+    };
+    let headers = [
+        (CONTENT_TYPE, "application/json"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    match cached.insert(latest).1.clone() {
+        Ok(json) => (headers, json).into_response(),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, why).into_response(),
     }
 }
 

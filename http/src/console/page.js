@@ -10,6 +10,8 @@ const MAX_SQUARES = 4096;
 const FLIGHT = 900;
 /** Silence after which another node is looked for. */
 const SILENCE_TIMEOUT = 2500;
+/** How often the busiest entities are fetched. */
+const TOP_INTERVAL = 5000;
 
 let view = null;
 let last = null;
@@ -75,6 +77,12 @@ function rollout() {
   return counts.size > 1 ? parts.join(', ') : null;
 }
 
+/** The beginning of the first warning. The details of each node have all of them in full. */
+function warnings() {
+  const all = view.nodes.flatMap((node) => node.warnings.map((warning) => `${node.name} warns: ${warning.split(';')[0]}`));
+  return all.length ? `${all[0]}${all.length > 1 ? ` (and ${all.length - 1} more)` : ''}.` : null;
+}
+
 function summary() {
   const silent = view.nodes.filter((node) => is_gone(node) && node.shards > 0);
   if (!view.leader) return ['bad', 'There is no leader.'];
@@ -84,6 +92,7 @@ function summary() {
   }
   if (silent.length) return ['bad', `${silent.map((node) => node.name).join(', ')} does not answer.`];
   if (!view.map.shards) return ['busy', 'The cluster is forming.'];
+  if (warnings()) return ['busy', `All shards are served, but ${warnings()}`];
   if (rollout()) return ['busy', `All shards are served during a rollout: ${rollout()}.`];
   if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.`];
   if (view.frozen) return ['busy', 'All shards are served. An operator has frozen them.'];
@@ -100,6 +109,7 @@ function condition(node) {
   if (node.cordon) return node.cordon;
   if (!node.ready) return 'its service is not ready';
   if (node.said !== 'operational') return node.said;
+  if (node.warnings.length) return `${node.shards} shards, with warnings`;
   return `${node.shards} shards`;
 }
 
@@ -120,7 +130,7 @@ function draw_cards() {
     const load = is_gone(node) ? null : rate('served', [node]);
     text(card.load, load === null ? '' : `${rounded(load)}/s`);
     card.root.classList.toggle('gone', is_gone(node));
-    card.root.classList.toggle('busy', !is_gone(node) && (node.said !== 'operational' || !!node.cordon));
+    card.root.classList.toggle('busy', !is_gone(node) && (node.said !== 'operational' || !!node.cordon || node.warnings.length > 0));
     card.root.classList.toggle('chosen', node.name === chosen);
     card.root.dataset.console = node.console ?? '';
     card.longest = Math.max(card.longest, node.lease_left_ms);
@@ -241,6 +251,25 @@ function draw_history() {
   });
 }
 
+let top_due = 0;
+
+async function draw_top() {
+  if (Date.now() < top_due || !view.nodes.some((node) => node.entities)) return;
+  top_due = Date.now() + TOP_INTERVAL;
+  const top = await fetch('console/top').then((response) => response.json()).catch(() => null);
+  if (!top) return text(byId('gaps'), 'These figures are out of date.');
+  byId('top').hidden = !top.kinds.length;
+  byId('busiest').replaceChildren();
+  for (const of of [...top.kinds, ...top.keys]) {
+    const key = of.key ?? (of.key_hex && `0x${of.key_hex}`) ?? of.hash;
+    const row = make('tr', key === undefined ? 'sum' : '', byId('busiest'));
+    const cells = [of.kind, key ?? 'all keys', of.requests, `${(of.lock_micros / 1e6).toFixed(3)} s`, of.rejections, of.written_bytes];
+    for (const cell of cells) text(make('td', '', row), cell.toLocaleString('en'));
+  }
+  const missing = Object.keys(top.missing).join(', ');
+  text(byId('gaps'), missing && `The figures of ${missing} are missing.`);
+}
+
 function show() {
   const [kind, words] = summary();
   const line = byId('summary');
@@ -260,6 +289,7 @@ function show() {
   draw_cards();
   draw_details();
   draw_history();
+  draw_top();
   place_squares();
 }
 

@@ -10,6 +10,9 @@ pub mod proxy;
 pub use crate::console::Stage;
 pub use crate::streams::scanner::Scanner;
 
+/// The service from which the console gets the busiest entities of the cluster, as JSON. `funk-state` provides it.
+pub const TOP_SERVICE: &str = "funk.top";
+
 /// The console alone, for `funk demo`. It accepts only IP addresses and `localhost` as the host.
 #[cfg(feature = "health")]
 pub fn console(stage: std::sync::Arc<dyn Stage>) -> axum::Router {

@@ -16,7 +16,7 @@ use crate::owner::shard::Shard;
 
 pub use crate::message::grpc::Flavor;
 pub use crate::message::outcome::{Failure, error_response, is_grpc};
-pub use crate::overload::{Limiter, Probe, Ticket};
+pub use crate::overload::{LimitedRequest, Limiter, LockWait, Probe, Ticket};
 pub use crate::owner::application::{Application, Lent};
 pub use crate::owner::shard::Holding;
 pub use crate::wire::head::{FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, remove_hops};

@@ -33,6 +33,12 @@ pub trait Key: Send + Sync + 'static {
     fn try_of(&self, request: &Parts) -> Result<Option<Bytes>, Ambiguous> {
         Ok(self.of(request))
     }
+
+    /// Whether a key may be a credential, so that the console and the warning about overload show only its hash. That is the
+    /// default, but not for [`path_segment`] and [`query()`], which access logs show anyway.
+    fn may_be_secret(&self) -> bool {
+        true
+    }
 }
 
 impl<F> Key for F

@@ -14,6 +14,10 @@ use super::{Ambiguous, Key, non_empty};
 pub(super) struct Segment(pub(super) usize);
 
 impl Key for Segment {
+    fn may_be_secret(&self) -> bool {
+        false
+    }
+
     fn of(&self, request: &Parts) -> Option<Bytes> {
         let path = request.uri.path().trim_start_matches('/');
         non_empty(percent_decode_str(path.split('/').nth(self.0)?).into())

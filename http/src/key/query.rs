@@ -39,6 +39,10 @@ impl Parameter {
 }
 
 impl Key for Parameter {
+    fn may_be_secret(&self) -> bool {
+        false
+    }
+
     fn of(&self, request: &Parts) -> Option<Bytes> {
         let mut pairs = form_urlencoded::parse(request.uri.query()?.as_bytes());
         let (_, value) = pairs.find(|(found, _)| *found == self.0)?;

@@ -1,9 +1,12 @@
 //! Sheds the requests that an application cannot keep up with. `docs/internals/overload.md` has the rules.
 //!
-//! [`window`] and [`queue`] are pure state machines. [`Limiter`] gives them a clock, and wakes the work that they admit.
+//! [`window`], [`queue`] and [`keys`] are pure state machines. [`Limiter`] gives them a clock, and wakes the work that they admit.
 
+mod keys;
+mod lanes;
 mod queue;
 mod report;
+mod request;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -11,17 +14,18 @@ mod window;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use funk::Cluster;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
-use http::Response;
 use tokio::sync::oneshot;
 
-use crate::message::body::Body;
-use crate::message::outcome::{Failure, is_grpc};
-use crate::owner::application::{Application, Lent};
+use crate::owner::application::Application;
+use keys::{Keys, Verdict};
 use queue::{Class, Output, Queue, TICK};
-use report::Report;
+use report::{Cause, Report};
+use request::Limited;
+pub use request::{LimitedRequest, LockWait};
 use window::Sent;
 
 /// The default of [`ShardLayer::queue_timeout`](crate::ShardLayer::queue_timeout): 2 s.
@@ -40,8 +44,19 @@ pub struct Limiter {
 struct State {
     /// Dropping a sender sheds its request.
     queue: Queue<oneshot::Sender<Sent>>,
+    keys: Keys<oneshot::Sender<()>>,
     report: Report,
     is_ticking: bool,
+}
+
+impl State {
+    fn probed(&mut self, now: Duration) {
+        self.queue.probed(now);
+    }
+
+    fn needs_ticks(&self) -> bool {
+        !self.queue.is_empty() || self.keys.waiting() > 0 || self.report.is_overloaded()
+    }
 }
 
 /// Work that was admitted. Dropping it before [`responded`](Self::responded) means that its client has left.
@@ -61,9 +76,11 @@ impl Limiter {
         deadline: Duration,
         probe: Option<Probe>,
     ) -> Arc<Self> {
+        let timeout = queue_timeout.min(deadline / 4);
         Arc::new(Self {
             state: Mutex::new(State {
-                queue: Queue::new(queue_timeout.min(deadline / 4)),
+                queue: Queue::new(timeout),
+                keys: Keys::new(timeout),
                 report: Report::new(cluster),
                 is_ticking: false,
             }),
@@ -85,21 +102,21 @@ impl Limiter {
 
     /// Waits until a timer, a message or a job may start. Cancel safe.
     pub async fn admit_background(self: &Arc<Self>) -> Ticket {
-        let ticket = self.admit(Class::Background).await;
+        let ticket = self.admit(Class::Background, None).await;
         ticket.expect("background work is not shed")
     }
 
     /// `None`: the request is shed.
-    async fn admit(self: &Arc<Self>, class: Class) -> Option<Ticket> {
+    async fn admit(self: &Arc<Self>, class: Class, key: Option<&Bytes>) -> Option<Ticket> {
         let ticket = |sent| Ticket {
             limiter: self.clone(),
             sent: Some(sent),
         };
-        let queued = self.step(|queue, now| match queue.try_send(now) {
+        let queued = self.step(|state, now| match state.queue.try_send(now) {
             Some(sent) => Ok(sent),
             None => {
                 let (sender, admitted) = oneshot::channel();
-                Err((queue.push(class, sender), admitted))
+                Err((state.queue.push(class, key.cloned(), sender), admitted))
             }
         });
         match queued {
@@ -111,34 +128,42 @@ impl Limiter {
         }
     }
 
+    /// Counts a request that was shed.
+    fn report(self: &Arc<Self>, cause: Cause) {
+        self.step(|state, now| state.report.shed(cause, now));
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives the queue an input, and carries out its outputs.
-    fn step<T>(
-        self: &Arc<Self>,
-        input: impl FnOnce(&mut Queue<oneshot::Sender<Sent>>, Duration) -> T,
-    ) -> T {
+    /// Gives the queues an input, and carries out their outputs.
+    fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
         let (now, mut state) = (self.environment.monotonic(), self.state());
-        let result = input(&mut state.queue, now);
+        let result = input(&mut state, now);
+        while let Some(verdict) = state.keys.poll_output() {
+            match verdict {
+                Verdict::Pass(waiter) => _ = waiter.send(()),
+                Verdict::Shed(waiter) => drop(waiter),
+            }
+        }
         let mut probed = None;
         while let Some(output) = state.queue.poll_output(now) {
             match (output, &self.probe) {
                 (Output::Send(waiter, sent), _) => drop(waiter.send(sent)),
-                (Output::Shed(_waiter), _) => state.report.shed(now),
+                (Output::Shed(waiter), _) => drop(waiter),
                 (Output::Probe, Some(probe)) => probed = Some(probe()),
                 (Output::Probe, None) => state.queue.probed(now),
             }
         }
-        let starts_ticking = !state.is_ticking && !state.queue.is_empty();
+        let starts_ticking = !state.is_ticking && state.needs_ticks();
         state.is_ticking |= starts_ticking;
         drop(state);
         if let Some(probed) = probed {
             let limiter = self.clone();
             self.environment.spawn(async move {
                 probed.await;
-                limiter.step(Queue::probed);
+                limiter.step(State::probed);
             });
         }
         if starts_ticking {
@@ -151,11 +176,11 @@ impl Limiter {
     async fn tick(self: Arc<Self>) {
         loop {
             self.environment.sleep(TICK).await;
-            self.step(|_, _| ());
+            self.step(|state, now| state.keys.tick(now));
             let state = &mut *self.state();
-            let waiting = state.queue.waiting_requests();
-            let is_reported = state.report.update(waiting, self.environment.monotonic());
-            state.is_ticking = is_reported || !state.queue.is_empty();
+            let waiting = state.queue.waiting_requests() + state.keys.waiting();
+            state.report.update(waiting, self.environment.monotonic());
+            state.is_ticking = state.needs_ticks();
             if !state.is_ticking {
                 return;
             }
@@ -173,7 +198,14 @@ impl Ticket {
     /// The response has begun, or the background work has ended.
     pub fn responded(&mut self) {
         if let Some(sent) = self.sent.take() {
-            self.limiter.step(|queue, now| queue.responded(sent, now));
+            self.limiter
+                .step(|state, now| state.queue.responded(sent, now));
+        }
+    }
+
+    fn withdraw(mut self) {
+        if let Some(sent) = self.sent.take() {
+            self.limiter.step(|state, _| state.queue.withdraw(sent));
         }
     }
 }
@@ -184,24 +216,5 @@ impl Drop for Ticket {
             let now = self.limiter.environment.monotonic();
             self.limiter.state().queue.abandoned(sent, now);
         }
-    }
-}
-
-struct Limited(Arc<Limiter>, Arc<dyn Application>);
-
-impl Application for Limited {
-    fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
-        if self.1.is_nested(request.head) {
-            return self.1.answer(request);
-        }
-        Box::pin(async move {
-            let Some(mut ticket) = self.0.admit(Class::Request).await else {
-                let reason = "the application is overloaded; retry later".to_owned();
-                return Failure::NotExecuted(reason).response(is_grpc(&request.head.headers));
-            };
-            let response = self.1.answer(request).await;
-            ticket.responded();
-            response
-        })
     }
 }

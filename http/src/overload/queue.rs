@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use super::lanes::Lanes;
 use super::window::{Sent, Window};
 use crate::mutants::{Mutant, mutated};
 
@@ -11,9 +14,9 @@ pub(super) const TICK: Duration = Duration::from_millis(50);
 /// A longer gap between two calls is a pause of this process, and does not count as time.
 const MAX_GAP: Duration = Duration::from_millis(200);
 /// How long work waits for evidence of a queue before the window widens.
-const HOLD: Duration = Duration::from_millis(400);
+pub(super) const HOLD: Duration = Duration::from_millis(400);
 /// Most requests that wait. Beyond it the oldest is shed, or sent if the application is not known to queue.
-const MAX_WAITING: usize = 16_384;
+pub(super) const MAX_WAITING: usize = 16_384;
 /// While requests wait too, background work gets one of this many places.
 const BACKGROUND_TURN: u32 = 4;
 
@@ -45,8 +48,8 @@ enum Probe {
 pub(super) struct Queue<W> {
     timeout: Duration,
     window: Window,
+    requests: Lanes<W>,
     /// By their ids, and so in the order of their arrival.
-    requests: BTreeMap<u64, (W, Duration)>,
     background: BTreeMap<u64, W>,
     last_id: u64,
     /// How many requests were sent while background work waited.
@@ -67,7 +70,7 @@ impl<W> Queue<W> {
         Self {
             timeout,
             window: Window::new(),
-            requests: BTreeMap::new(),
+            requests: Lanes::new(),
             background: BTreeMap::new(),
             last_id: 0,
             turn: 0,
@@ -104,21 +107,21 @@ impl<W> Queue<W> {
     }
 
     /// Adds work that [`try_send`](Self::try_send) has not admitted, and returns its id.
-    pub(super) fn push(&mut self, class: Class, waiter: W) -> u64 {
+    pub(super) fn push(&mut self, class: Class, key: Option<Bytes>, waiter: W) -> u64 {
         if self.is_empty() {
             self.was_probe_slow = false;
             self.hold();
         }
         self.last_id += 1;
         match class {
-            Class::Request => drop(self.requests.insert(self.last_id, (waiter, self.now))),
+            Class::Request => self.requests.insert(self.last_id, key, waiter, self.now),
             Class::Background => drop(self.background.insert(self.last_id, waiter)),
         }
         self.last_id
     }
 
     pub(super) fn cancel(&mut self, id: u64) {
-        if self.requests.remove(&id).is_some() {
+        if self.requests.remove(id).is_some() {
             self.lost_at = Some(self.now);
         }
         self.background.remove(&id);
@@ -127,6 +130,10 @@ impl<W> Queue<W> {
     pub(super) fn responded(&mut self, sent: Sent, clock: Duration) {
         self.advance(clock);
         self.window.responded(sent, self.now, !self.is_empty());
+    }
+
+    pub(super) fn withdraw(&mut self, sent: Sent) {
+        self.window.withdraw(sent);
     }
 
     pub(super) fn abandoned(&mut self, sent: Sent, clock: Duration) {
@@ -178,12 +185,12 @@ impl<W> Queue<W> {
         if self.window.has_room() || is_crowded && timeout.is_none() {
             return Some(Output::Send(self.next()?, self.window.send(now)));
         }
-        let (timeout, oldest) = (timeout?, self.requests.first_entry()?);
-        if now.saturating_sub(oldest.get().1) < timeout && !is_crowded {
+        let (timeout, (oldest, arrival)) = (timeout?, self.requests.oldest()?);
+        if now.saturating_sub(arrival) < timeout && !is_crowded {
             return None;
         }
         self.lost_at = Some(now);
-        Some(Output::Shed(oldest.remove().0))
+        self.requests.remove(oldest).map(Output::Shed)
     }
 
     /// How long a request may wait. `None` without evidence that the application queues.
@@ -205,10 +212,6 @@ impl<W> Queue<W> {
         }
         // If not all can be served, those whose clients are most likely to be still waiting go first.
         let is_losing = (self.lost_at).is_some_and(|at| self.now - at < 2 * self.timeout);
-        let next = match is_losing {
-            true => self.requests.pop_last(),
-            false => self.requests.pop_first(),
-        };
-        next.map(|(_, (waiter, _))| waiter)
+        self.requests.pop(is_losing)
     }
 }

@@ -1,4 +1,4 @@
-//! What an operator sees of an overload: a condition, two lines in the log, and metrics.
+//! What an operator sees of an overload: a condition, lines in the log, and metrics.
 
 use std::time::Duration;
 
@@ -7,15 +7,46 @@ use funk::health::Effect;
 use funk::internal::extension::Watched;
 
 const CONDITION: &str = "overload";
-const REASON: &str = "the application cannot keep up, so requests are rejected with 503; add workers or nodes, or look for a busy key";
-/// How long the condition outlasts the last request that was shed.
+const REASON: &str = "the application cannot keep up, so requests are rejected with 503";
+/// How long the condition outlasts the last request that was shed, and how long it names one cause at least.
 const RETENTION: Duration = Duration::from_secs(10);
+/// Fewer rejections do not show that a key is frequent.
+const MIN_LEAD: u32 = 8;
+/// Bounds how long a past cause outvotes the present one.
+const MAX_LEAD: u32 = 64;
+
+/// Why a request was shed, with the name of its key.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum Cause {
+    /// The queue of its key's lock was too long.
+    BusyKey(String),
+    /// The application cannot keep up. The key is to blame if most rejections are its own.
+    FrequentKey(String),
+    Unknown,
+}
+
+impl Cause {
+    fn warning(&self) -> String {
+        match self {
+            Self::BusyKey(key) => format!(
+                "the key {key} is overloaded, so some of its requests are rejected with 503; hold its lock for less time, or split it"
+            ),
+            Self::FrequentKey(key) => format!("{REASON}; most of them are for the key {key}"),
+            Self::Unknown => format!(
+                "{REASON}; add workers or nodes, or look for a busy entity with `funk state top`"
+            ),
+        }
+    }
+}
 
 pub(super) struct Report {
     node: Watched,
     /// The requests that were shed in this overload, and when the last one was.
     shed: Option<(u64, Duration)>,
-    is_published: bool,
+    /// The cause of most recent rejections, if there is one, and its lead over all others (Boyer and Moore's majority vote).
+    majority: (Cause, u32),
+    /// What the condition says, and since when.
+    published: Option<(Cause, Duration)>,
     #[cfg(feature = "metrics")]
     metrics: (metrics::Counter, metrics::Gauge),
 }
@@ -25,7 +56,8 @@ impl Report {
         Self {
             node: cluster.watch(),
             shed: None,
-            is_published: false,
+            majority: (Cause::Unknown, 0),
+            published: None,
             #[cfg(feature = "metrics")]
             metrics: {
                 const SHED: &str = "funk_http_shed_total";
@@ -44,28 +76,46 @@ impl Report {
         }
     }
 
-    pub(super) fn shed(&mut self, now: Duration) {
+    pub(super) fn shed(&mut self, cause: Cause, now: Duration) {
+        match &mut self.majority {
+            (leader, lead) if *leader == cause => *lead = MAX_LEAD.min(*lead + 1),
+            (_, 0) => self.majority = (cause, 1),
+            (_, lead) => *lead -= 1,
+        }
         self.shed = Some((self.shed.map_or(1, |(count, _)| count + 1), now));
         #[cfg(feature = "metrics")]
         self.metrics.0.increment(1);
     }
 
-    /// Returns whether the node has the condition.
-    pub(super) fn update(&mut self, _waiting: usize, now: Duration) -> bool {
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.shed.is_some()
+    }
+
+    pub(super) fn update(&mut self, _waiting: usize, now: Duration) {
         #[cfg(feature = "metrics")]
         self.metrics.1.set(_waiting as f64);
         let ended = self.shed.take_if(|(_, at)| now >= *at + RETENTION);
-        let is_overloaded = self.shed.is_some();
-        if std::mem::replace(&mut self.is_published, is_overloaded) != is_overloaded
-            && let Some(cluster) = self.node.upgrade()
-        {
-            let (node, reason) = (cluster.node_id(), is_overloaded.then(|| REASON.to_owned()));
-            cluster.set_condition(CONDITION, Effect::Warning, reason);
-            match ended {
-                Some((shed, _)) => tracing::info!(%node, shed, "the overload has ended"),
-                None => tracing::warn!(%node, "{REASON}"),
-            }
+        let Some(cluster) = self.node.upgrade() else {
+            return;
+        };
+        let node = cluster.node_id();
+        if let Some((shed, _)) = ended {
+            (self.majority, self.published) = ((Cause::Unknown, 0), None);
+            cluster.set_condition(CONDITION, Effect::Warning, None);
+            tracing::info!(%node, shed, "the overload has ended");
         }
-        is_overloaded
+        let cause = match &self.majority {
+            (Cause::FrequentKey(_), ..MIN_LEAD) => &Cause::Unknown,
+            (cause, _) => cause,
+        };
+        let is_outdated = |(old, at): &(Cause, Duration)| {
+            old != cause && (*old == Cause::Unknown || now >= *at + RETENTION)
+        };
+        if self.is_overloaded() && self.published.as_ref().is_none_or(is_outdated) {
+            let warning = cause.warning();
+            tracing::warn!(%node, "{warning}");
+            cluster.set_condition(CONDITION, Effect::Warning, Some(warning));
+            self.published = Some((cause.clone(), now));
+        }
     }
 }

@@ -1,10 +1,13 @@
 //! The queue in front of models of servers, in steps of a few milliseconds.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::queue::{Class, Output, Queue};
+use bytes::Bytes;
+
+use super::keys::{Keys, Place, Progress, Verdict};
+use super::queue::{Class, Output, Queue, TICK};
 use super::window::Sent;
 
 const STEP_MS: u64 = 10;
@@ -42,6 +45,9 @@ struct Work {
     duration: u64,
     class: Class,
     needs_worker: bool,
+    key: Option<Bytes>,
+    /// Whether it holds its key's lock for its duration.
+    locks: bool,
     held: u64,
     outcome: Outcome,
 }
@@ -85,6 +91,8 @@ impl World {
                 duration: duration(&mut self.random, offset) as u64,
                 class: Class::Request,
                 needs_worker: true,
+                key: None,
+                locks: false,
                 held: 0,
                 outcome: Outcome::Pending,
             });
@@ -92,74 +100,42 @@ impl World {
         &mut self.work[first..]
     }
 
+    /// Adds requests for one key, which hold its lock.
+    fn add_busy(&mut self, key: &str, count: u64, during: Range<u64>, ms: u64) -> &mut [Work] {
+        let added = self.add(count, during, |_, _| ms as f64);
+        for work in &mut *added {
+            (work.key, work.locks) = (Some(key.to_owned().into()), true);
+        }
+        added
+    }
+
     fn run(&mut self, until: u64) {
         self.work.sort_by_key(|work| work.arrival);
-        let mut queue = Queue::new(TIMEOUT);
-        // `None` is a probe.
-        let mut accepted = VecDeque::<Option<(usize, Sent)>>::new();
-        let mut running = BTreeMap::<(u64, usize), Sent>::new();
-        let mut sends = BTreeMap::new();
-        let (mut ids, mut arrived, mut expired, mut busy) = (BTreeMap::new(), 0, 0, 0);
+        let (mut run, mut arrived, mut expired) = (Run::new(self), 0, 0);
         for ms in (0..until).step_by(STEP_MS as usize) {
-            if self.pauses.iter().any(|pause| pause.contains(&ms)) {
+            if run.world.pauses.iter().any(|pause| pause.contains(&ms)) {
                 continue;
             }
-            let now = Duration::from_millis(ms);
-            while let Some(entry) = running.first_entry().filter(|entry| entry.key().0 <= ms) {
-                let ((_, index), sent) = entry.remove_entry();
-                let work = &mut self.work[index];
-                busy -= usize::from(work.needs_worker);
-                if work.outcome == Outcome::Pending {
-                    work.outcome = Outcome::Served(ms - work.arrival);
-                    queue.responded(sent, now);
-                }
+            (run.ms, run.now) = (ms, Duration::from_millis(ms));
+            while let Some(&(_, index)) = run.running.first().filter(|(end, _)| *end <= ms) {
+                run.running.pop_first();
+                run.finish(index);
             }
-            while expired < arrived && self.work[expired].arrival + self.patience < ms {
-                if self.work[expired].outcome == Outcome::Pending {
-                    self.work[expired].outcome = Outcome::Left;
-                    match ids.remove(&expired) {
-                        Some(id) => queue.cancel(id),
-                        None => queue.abandoned(sends[&expired], now),
-                    }
-                }
+            while expired < arrived && run.world.work[expired].arrival + run.world.patience < ms {
+                run.expire(expired);
                 expired += 1;
             }
-            let mut admitted = Vec::new();
-            while let Some(work) = self.work.get(arrived).filter(|work| work.arrival <= ms) {
-                match queue.try_send(now) {
-                    Some(sent) => admitted.push((arrived, sent)),
-                    None => drop(ids.insert(arrived, queue.push(work.class, arrived))),
-                }
+            while run
+                .world
+                .work
+                .get(arrived)
+                .is_some_and(|work| work.arrival <= ms)
+            {
+                run.arrive(arrived);
                 arrived += 1;
             }
-            while let Some(output) = queue.poll_output(now) {
-                match output {
-                    Output::Send(index, sent) => admitted.push((index, sent)),
-                    Output::Shed(index) => self.work[index].outcome = Outcome::Shed,
-                    Output::Probe if self.is_pool_visible => accepted.push_back(None),
-                    Output::Probe => queue.probed(now),
-                }
-            }
-            for (index, sent) in admitted {
-                ids.remove(&index);
-                sends.insert(index, sent);
-                let work = &mut self.work[index];
-                work.held = ms - work.arrival;
-                match work.needs_worker {
-                    true => accepted.push_back(Some((index, sent))),
-                    false => drop(running.insert((ms + work.duration, index), sent)),
-                }
-            }
-            while busy < self.workers
-                && let Some(next) = accepted.pop_front()
-            {
-                let Some((index, sent)) = next else {
-                    queue.probed(now);
-                    continue;
-                };
-                running.insert((ms + self.work[index].duration, index), sent);
-                busy += 1;
-            }
+            run.drain();
+            run.assign_workers();
         }
     }
 
@@ -173,6 +149,186 @@ impl World {
 
     fn longest_hold(&self) -> u64 {
         self.work.iter().map(|work| work.held).max().unwrap()
+    }
+}
+
+/// The limiter and the server of a [`World`]. Work is known by its index.
+struct Run<'a> {
+    world: &'a mut World,
+    ms: u64,
+    now: Duration,
+    keys: Keys<usize>,
+    places: BTreeMap<usize, Place>,
+    queue: Queue<usize>,
+    ids: BTreeMap<usize, u64>,
+    sends: BTreeMap<usize, Sent>,
+    /// What waits for a worker. `None` is a probe.
+    accepted: VecDeque<Option<usize>>,
+    /// The holder of each lock, and those that wait for it. All occupy a worker.
+    locks: BTreeMap<Option<Bytes>, VecDeque<usize>>,
+    running: BTreeSet<(u64, usize)>,
+    busy: usize,
+}
+
+impl<'a> Run<'a> {
+    fn new(world: &'a mut World) -> Self {
+        Self {
+            world,
+            ms: 0,
+            now: Duration::ZERO,
+            keys: Keys::new(TIMEOUT),
+            places: BTreeMap::new(),
+            queue: Queue::new(TIMEOUT),
+            ids: BTreeMap::new(),
+            sends: BTreeMap::new(),
+            accepted: VecDeque::new(),
+            locks: BTreeMap::new(),
+            running: BTreeSet::new(),
+            busy: 0,
+        }
+    }
+
+    fn arrive(&mut self, index: usize) {
+        let mut waits = false;
+        if let Some(key) = self.world.work[index].key.clone() {
+            let place = self.keys.arrive(key, self.now, || {
+                waits = true;
+                index
+            });
+            self.places.insert(index, place);
+        }
+        if !waits {
+            self.enter_window(index);
+        }
+    }
+
+    fn enter_window(&mut self, index: usize) {
+        if let Some(sent) = self.queue.try_send(self.now) {
+            return self.send(index, sent);
+        }
+        let work = &self.world.work[index];
+        let id = self.queue.push(work.class, work.key.clone(), index);
+        self.ids.insert(index, id);
+    }
+
+    fn drain(&mut self) {
+        if self.now.as_millis().is_multiple_of(TICK.as_millis()) {
+            self.keys.tick(self.now);
+        }
+        while let Some(verdict) = self.keys.poll_output() {
+            match verdict {
+                Verdict::Pass(index) if self.places.contains_key(&index) => {
+                    self.enter_window(index)
+                }
+                Verdict::Pass(_) => {}
+                Verdict::Shed(index) => self.end(index, Outcome::Shed),
+            }
+        }
+        while let Some(output) = self.queue.poll_output(self.now) {
+            match output {
+                Output::Send(index, sent) => self.send(index, sent),
+                Output::Shed(index) => self.end(index, Outcome::Shed),
+                Output::Probe if self.world.is_pool_visible => self.accepted.push_back(None),
+                Output::Probe => self.queue.probed(self.now),
+            }
+        }
+    }
+
+    fn send(&mut self, index: usize, sent: Sent) {
+        self.sends.insert(index, sent);
+        let work = &mut self.world.work[index];
+        work.held = self.ms - work.arrival;
+        match work.needs_worker {
+            true => self.accepted.push_back(Some(index)),
+            false => self.start(index),
+        }
+    }
+
+    fn assign_workers(&mut self) {
+        while self.busy < self.world.workers
+            && let Some(next) = self.accepted.pop_front()
+        {
+            let Some(index) = next else {
+                self.queue.probed(self.now);
+                continue;
+            };
+            self.busy += 1;
+            let work = &self.world.work[index];
+            if work.locks {
+                let lock = self.locks.entry(work.key.clone()).or_default();
+                lock.push_back(index);
+                if lock.len() > 1 {
+                    self.progress(index, Progress::Waits);
+                    if let Some(sent) = self.sends.remove(&index) {
+                        self.queue.withdraw(sent);
+                    }
+                    continue;
+                }
+            }
+            self.start(index);
+        }
+    }
+
+    fn progress(&mut self, index: usize, progress: Progress) {
+        if let Some(place) = self.places.get(&index) {
+            self.keys.progress(place, progress, self.now);
+        }
+    }
+
+    fn start(&mut self, index: usize) {
+        let work = &self.world.work[index];
+        self.running.insert((self.ms + work.duration, index));
+        if work.locks {
+            self.progress(index, Progress::Locks);
+        }
+    }
+
+    fn finish(&mut self, index: usize) {
+        self.busy -= usize::from(self.world.work[index].needs_worker);
+        self.unlock(index);
+        if let Some(sent) = self.sends.remove(&index) {
+            self.queue.responded(sent, self.now);
+        }
+        self.end(
+            index,
+            Outcome::Served(self.ms - self.world.work[index].arrival),
+        );
+    }
+
+    /// A request that still waits for the lock gets an error, and so frees its worker.
+    fn unlock(&mut self, index: usize) {
+        if let Some(lock) = self.locks.get_mut(&self.world.work[index].key)
+            && let Some(at) = lock.iter().position(|other| *other == index)
+        {
+            lock.remove(at);
+            match (at, lock.front()) {
+                (0, Some(&next)) => self.start(next),
+                (0, None) => {}
+                _ => self.busy -= 1,
+            }
+        }
+    }
+
+    fn expire(&mut self, index: usize) {
+        if let Some(id) = self.ids.remove(&index) {
+            self.queue.cancel(id);
+        }
+        if let Some(sent) = self.sends.remove(&index) {
+            self.queue.abandoned(sent, self.now);
+        }
+        self.unlock(index);
+        self.end(index, Outcome::Left);
+    }
+
+    fn end(&mut self, index: usize, outcome: Outcome) {
+        if let Some(place) = self.places.remove(&index) {
+            self.keys
+                .leave(&place, matches!(outcome, Outcome::Served(_)), self.now);
+        }
+        let work = &mut self.world.work[index];
+        if work.outcome == Outcome::Pending {
+            work.outcome = outcome;
+        }
     }
 }
 
@@ -345,5 +501,88 @@ fn requests_pass_a_burst_of_background_work_which_is_neither_shed_nor_starved() 
         assert_eq!(world.count(done), 100);
         let quick = |work: &Work| work.class == Class::Request && work.is_served_within(1_000);
         assert!(world.count(quick) >= 20);
+    }
+}
+
+#[test]
+fn a_key_at_six_times_its_capacity_keeps_that_and_delays_no_other() {
+    for (workers, ms, patience) in [
+        (UNLIMITED, 200, 30_000),
+        (UNLIMITED, 200, 1_000),
+        (UNLIMITED, 1_000, 30_000),
+        (4, 200, 30_000),
+        (4, 20, 30_000),
+    ] {
+        for seed in 0..SEEDS {
+            let (mut world, capacity) = (World::new(workers, seed), 20_000 / ms);
+            world.patience = patience;
+            world.add_busy("busy", 6 * capacity, 0..20_000, ms);
+            world.add(30, 0..20_000, |_, _| 20.0);
+            world.run(21_000);
+            let quick = world.count(|work| !work.locks && work.is_served_within(40));
+            let served = world.count(|work| work.locks && work.is_served_within(2_500 + 5 * ms));
+            assert!(
+                quick == 30 && 10 * served >= 8 * capacity,
+                "{workers} workers, {ms} ms, seed {seed}: {quick} are quick, {served} of {capacity} served"
+            );
+        }
+    }
+}
+
+#[test]
+fn waits_for_many_locks_do_not_fill_the_window() {
+    let mut world = World::new(UNLIMITED, 0);
+    for key in 0..20 {
+        world.add_busy(&key.to_string(), 1, 0..1, 5_000);
+        world.add_busy(&key.to_string(), 2, 100..200, 5_000);
+    }
+    world.add(5, 200..300, |_, _| 20.0);
+    world.run(1_000);
+    assert_eq!(world.count(|work| work.is_served_within(40)), 5);
+}
+
+#[test]
+fn a_key_that_keeps_up_has_nothing_shed() {
+    let mut world = World::new(UNLIMITED, 0);
+    world.add_busy("slow", 16, 0..1, 1_000);
+    world.add_busy("nearly full", 800, 0..20_000, 20);
+    world.add_busy("stalled", 1, 0..1, 5_000);
+    world.add_busy("stalled", 100, 100..5_000, 10);
+    for poll in world.add_busy("polled", 500, 1_000..1_001, 15_000) {
+        poll.locks = false;
+    }
+    world.run(22_000);
+    assert_eq!(world.count(|work| !work.is_served_within(16_500)), 0);
+}
+
+#[test]
+fn a_key_that_overloads_the_application_has_only_its_own_requests_shed() {
+    // A single worker never waits for a lock.
+    for (workers, locks) in [(1, true), (4, false)] {
+        let mut world = World::new(workers as usize, 0);
+        for work in world.add_busy("busy", 2_400 * workers, 0..20_000, 50) {
+            work.locks = locks;
+        }
+        world.add(60, 0..20_000, |_, _| 50.0);
+        world.run(25_000);
+        let served = world.count(|work| work.key.is_none() && work.is_served_within(3_000));
+        assert!(
+            served == 60 && world.shed() > 0,
+            "{workers} workers: {served}"
+        );
+    }
+}
+
+#[test]
+fn an_overload_is_noticed_although_its_requests_meet_at_locks() {
+    for keys in [8, 40] {
+        let mut world = World::new(4, 0);
+        world.patience = 3_000;
+        for key in 0..keys {
+            world.add_busy(&key.to_string(), 4_800 / keys, 0..20_000, 50);
+        }
+        world.run(21_000);
+        let served = world.count(|work| work.is_served_within(3_000));
+        assert!(served >= 1_600 * 6 / 10, "{keys} keys: {served} of 1,600");
     }
 }

@@ -1,6 +1,7 @@
 //! [`Window`]: how many requests an application may have in its backlog (rules Q1 to Q3 of `docs/internals/overload.md`).
 
 use std::cmp::{max_by_key, min_by_key};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::mutants::{Mutant, mutated};
@@ -39,6 +40,8 @@ const MAX_STRAYS: u64 = 8;
 const STRAY_AFTER: Duration = Duration::from_secs(3);
 /// A client that waits longer than this is taken for a long poll, whose end says nothing about a queue.
 const MAX_PATIENCE: Duration = Duration::from_secs(10);
+/// A request counts as overtaken once so many later ones were withdrawn.
+const MAX_WITHDRAWN: usize = 4_096;
 
 /// A request that was given to the application.
 #[derive(Clone, Copy, Debug)]
@@ -136,6 +139,8 @@ pub(super) struct Window {
     /// The number of the newest request that has a response. Earlier ones have begun, however long they take.
     passed: u64,
     passed_at: Duration,
+    /// The requests after `passed` that wait for a lock, and so are no part of the backlog (rule Q8).
+    withdrawn: BTreeSet<u64>,
     /// Like `passed`, without the backlogs that were written off.
     overtaken: u64,
     /// By how many the overtaken requests that were abandoned have recently outnumbered the responses. They are long polls.
@@ -165,7 +170,31 @@ impl Window {
 
     /// A cancelled request stays in it, because many servers handle it all the same.
     fn backlog(&self) -> u64 {
-        self.sent - self.passed
+        self.sent - self.passed - self.withdrawn.len() as u64
+    }
+
+    /// How many requests leave the backlog if this one has a response.
+    fn backlog_up_to(&self, sent: Sent) -> u64 {
+        sent.number.saturating_sub(self.passed) - self.withdrawn.range(..sent.number).count() as u64
+    }
+
+    /// Forgets a request, as if it had not been sent. There must be no further input about it.
+    pub(super) fn withdraw(&mut self, sent: Sent) {
+        if sent.number > self.passed && !mutated(Mutant::LockWaitsCount) {
+            self.withdrawn.insert(sent.number);
+        }
+        while let Some(&first) = self.withdrawn.first()
+            && (first == self.passed + 1 || self.withdrawn.len() > MAX_WITHDRAWN)
+        {
+            self.pass(first);
+        }
+    }
+
+    fn pass(&mut self, number: u64) {
+        self.passed = number;
+        while self.withdrawn.first().is_some_and(|first| *first <= number) {
+            self.withdrawn.pop_first();
+        }
     }
 
     pub(super) fn has_room(&self) -> bool {
@@ -236,8 +265,8 @@ impl Window {
         } else if is_silent {
             // Their clients have left, or they are slow requests. The next ones will tell.
             limit.silent_at.get_or_insert(now);
-            self.passed = self.sent;
             limit.round = Round::after(self.sent + self.size - 1);
+            self.pass(self.sent);
         }
     }
 
@@ -281,7 +310,7 @@ impl Window {
         self.strays = self.strays.saturating_sub(1);
         let mut response = (sent, now.saturating_sub(sent.at));
         self.trend.responses += u64::from(response.1 <= 2 * self.trend.level + MIN_STEP);
-        if sent.number > self.passed + LEAP.max(self.backlog() / 4) {
+        if self.backlog_up_to(sent) > LEAP.max(self.backlog() / 4) {
             let is_recent = |(other, latency): &(Sent, Duration)| {
                 other.number > self.passed && now <= other.at + *latency + LEAP_INTERVAL
             };
@@ -292,11 +321,12 @@ impl Window {
             response = min_by_key(response, other, |(sent, _)| sent.number);
         }
         let (sent, latency) = response;
-        let advance = sent.number.saturating_sub(self.passed);
+        let advance = self.backlog_up_to(sent);
         if advance == 0 {
             return;
         }
-        (self.passed, self.overtaken, self.passed_at) = (sent.number, sent.number, now);
+        self.pass(sent.number);
+        (self.overtaken, self.passed_at) = (sent.number, now);
         if mutated(Mutant::OvertakenRequestsCount) {
             self.passed -= advance - 1;
         }

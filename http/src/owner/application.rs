@@ -22,6 +22,16 @@ pub trait Application: Send + Sync + 'static {
     fn is_nested(&self, _head: &Parts) -> bool {
         false
     }
+
+    /// Identifies the lock that a request may take, if it would occupy a worker while it waits for that (rule Q8).
+    fn lock_of(&self, _request: &Lent<'_>) -> Option<bytes::Bytes> {
+        None
+    }
+
+    /// A request was shed. Returns the name of its key for the log.
+    fn rejected(&self, _request: &Lent<'_>) -> Option<String> {
+        None
+    }
 }
 
 /// A request whose head is only borrowed, so that the layer needs no copy to retry it. A retry sees changes to the head.

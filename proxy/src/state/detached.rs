@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use funk::runtime::Environment;
 use funk_http::Shard;
+use funk_http::internal::proxy::LimitedRequest;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
@@ -34,6 +35,6 @@ pub(super) async fn detached<T: Send + 'static>(
         };
         let _ = output.map(|output| sender.send(output));
     };
-    Environment::current().spawn(task.in_current_span());
+    Environment::current().spawn(LimitedRequest::inherit(task).in_current_span());
     output.await.ok()
 }

@@ -68,7 +68,7 @@ use funk_config::internal::seconds;
 use funk_http::internal::proxy::{Application, Lent, Limiter};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
-use funk_state::internal::blob::Uploads;
+use funk_state::internal::blob::{BlobRef, Uploads, redacted};
 use funk_state::internal::rerun::with_reruns;
 use funk_state::limits::MAX_RUNNING_JOBS;
 use http::{HeaderName, Response};
@@ -76,7 +76,7 @@ use tokio::net::TcpListener;
 
 use crate::error::StartError;
 use crate::files::Files;
-use crate::routing::{Routed, Routes, kinds};
+use crate::routing::{Routed, Routes, keyless, kinds};
 use crate::upstream::client::parse_path;
 use crate::upstream::{Guard, Upstream};
 use background::Work;
@@ -85,7 +85,7 @@ use pace::Pace;
 use protocol::Handlers;
 use request::Program;
 use serial::Serial;
-use slots::Slots;
+use slots::{Slots, slot_key};
 use store::StoreUrl;
 use urls::Urls;
 
@@ -99,6 +99,8 @@ const ATTEMPT: HeaderName = HeaderName::from_static("funk-attempt");
 const PLANNED: HeaderName = HeaderName::from_static("funk-planned");
 /// Request header of a job: 2 once all nodes store the errors of steps, and have races.
 const STEPS: HeaderName = HeaderName::from_static("funk-steps");
+/// Request header of a job whose earlier attempts have stored something.
+const REPLAY: HeaderName = HeaderName::from_static("funk-replay");
 /// Request header: the name of the job that is to run.
 const JOB: HeaderName = HeaderName::from_static("funk-job");
 /// Request header: why the job has failed for good, percent-encoded.
@@ -128,6 +130,14 @@ pub(crate) struct StateArgs {
     /// Path of the program to which durable messages are posted
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) inbox: Option<String>,
+    /// Kinds whose messages share commits. As with state=pipelined, their handlers get a value that may not be durable yet
+    #[arg(
+        long,
+        value_name = "KIND,...",
+        value_delimiter = ',',
+        requires = "state"
+    )]
+    pipelined_inbox: Vec<funk_state::internal::blob::KindName>,
     /// Path of the program to which jobs are posted; each runs until its response ends
     #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "state")]
     pub(crate) job: Option<String>,
@@ -283,6 +293,7 @@ impl State {
             slots: arguments.key_concurrency.map(usize::from).map(Slots::new),
             timer_path: arguments.timer,
             inbox_path: arguments.inbox,
+            pipelined_inboxes: arguments.pipelined_inbox,
             job_path: arguments.job,
             routes: routes.clone(),
             socket_guards: Arc::default(),
@@ -297,7 +308,9 @@ impl State {
             limiter: OnceLock::new(),
         });
         let (paced, indexes) = (pace.clone(), program.clone());
+        let named = routes.clone();
         let entities = entities
+            .blob_kinds(move || named.kinds())
             .blob_indexes(Arc::new(move |entity| {
                 Box::pin(indexes.clone().ask_for_terms(entity))
             }))
@@ -387,7 +400,30 @@ impl Application for State {
         calls::is_call(head)
     }
 
-    fn answer<'a>(&'a self, request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+    fn lock_of(&self, request: &Lent<'_>) -> Option<bytes::Bytes> {
+        let key = request.shard?.key();
+        match &self.mode {
+            Mode::Concurrent => None,
+            Mode::Serial(_) => Some(key.clone()),
+            Mode::Durable(_) => Some(slot_key(&self.routes.confirm_kind(request.head).ok()?, key)),
+        }
+    }
+
+    fn rejected(&self, request: &Lent<'_>) -> Option<String> {
+        let shard = request.shard?;
+        let Mode::Durable(durable) = &self.mode else {
+            return Some(redacted(shard.key()));
+        };
+        let kind = self.routes.confirm_kind(request.head).ok()?;
+        BlobRef::new(&durable.entities, shard)
+            .with_kind(kind)
+            .count_shed()
+    }
+
+    fn answer<'a>(&'a self, mut request: Lent<'a>) -> BoxFuture<'a, Response<Body>> {
+        request
+            .shard
+            .take_if(|shard| keyless::is_marked(request.head, shard));
         if let (Mode::Durable(durable), Some(shard)) = (&self.mode, request.shard)
             && calls::is_call(request.head)
         {

@@ -50,6 +50,7 @@ pub(super) struct Program {
     pub(super) slots: Option<Arc<Slots>>,
     pub(super) timer_path: Option<String>,
     pub(super) inbox_path: Option<String>,
+    pub(super) pipelined_inboxes: Vec<KindName>,
     pub(super) job_path: Option<String>,
     pub(super) routes: Arc<Routes>,
     pub(super) socket_guards: Arc<SocketGuards>,
@@ -111,6 +112,7 @@ impl Program {
             }
         }
         let entity = BlobRef::new(entities, &shard).with_kind(kind.clone());
+        let _timed = entity.count_request(parts.extensions.get::<Locking>().is_some());
         // Once the program has seen such a request, its client could not be told to retry.
         if !is_repeatable && let Err(error) = entity.check_writable() {
             return blob::respond(&error, is_grpc);

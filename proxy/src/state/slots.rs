@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use funk_http::internal::proxy::Failure;
+use funk_http::internal::proxy::{Failure, LimitedRequest};
 use funk_state::internal::blob::KindName;
 use funk_state::limits::MAX_WAITING;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -79,7 +79,10 @@ impl Slots {
             key: key.clone(),
             permit: None,
         };
+        // For rule Q8, a slot is the key's lock.
+        let _waiting = (free.available_permits() == 0).then(LimitedRequest::waits);
         slot.permit = free.acquire_owned().await.ok();
+        LimitedRequest::locks();
         Ok(slot)
     }
 }

@@ -70,7 +70,11 @@ impl Entities {
                 Effect::NotReady,
                 "the store of the entities has not been checked yet",
             )
-            .on_start(move |cluster| server.attach(cluster))
+            .on_start(move |cluster| {
+                server.attach(cluster);
+                #[cfg(feature = "http")]
+                crate::http::console::serve_top(cluster);
+            })
     }
 }
 

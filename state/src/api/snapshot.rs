@@ -61,6 +61,9 @@ impl<T: EntityState> Snapshot<T> {
     pub(crate) async fn of(shell: &Arc<Shell>, request: &Request) -> Result<Self, Error> {
         let schema = shell.kinds.schema::<T>()?;
         let record = RecordKey::entity(&schema.name, &request.key)?;
+        if let Some(execution) = Execution::current() {
+            execution.count_for(&record);
+        }
         let content = shell.records.snapshot(request.owned, &record).await?;
         let value = content
             .state

@@ -11,6 +11,7 @@
 //! | [`batches`] | claims, fences and the order of commits: E2, E4, E5 |
 //! | [`resend`] | whether a batch is sent again after a failure: E5a |
 //! | [`write`](mod@write) | what a request stores, with its receipt: E6, E12 |
+//! | [`receipts`] | where the receipts of idempotency keys are, and their deletion: E34, E35 |
 //! | [`space`] | what a full store still accepts: E26 |
 //! | [`timers`] | which timer of an entity fires, and its backoff: E7 |
 //! | [`rows`] | the rows of collections, and their deletion: E14 |
@@ -22,6 +23,8 @@
 //! | [`window`] | a subscriber's cursor: E18 |
 //! | [`cache`] | eviction, and the records that move with a shard: E1, E9 |
 //! | [`schedule`] | scans for due records, and the limits on running timers: E7, E11 |
+//! | [`pace`] | how much background work runs beside requests: E32 |
+//! | [`top`] | the busiest entities: E33 |
 //! | [`backlog`] | the list of background work, and how much of it waits or fails |
 //! | [`health`] | when the store counts as down |
 //! | [`custody`] | whether a store is the cluster's: O1 to O3 of `docs/internals/entities.md` |
@@ -39,6 +42,8 @@ pub(crate) mod inbox;
 mod index;
 mod invariants;
 pub(crate) mod jobs;
+pub(crate) mod pace;
+pub(crate) mod receipts;
 pub(crate) mod resend;
 pub(crate) mod rows;
 pub(crate) mod schedule;
@@ -48,17 +53,19 @@ mod space;
 #[cfg(test)]
 mod tests;
 mod timers;
+pub(crate) mod top;
 pub(crate) mod window;
 mod write;
 
 use funk::time::Time;
 
+use crate::format::periods::{PeriodKey, Place};
 use crate::format::record::RecordKey;
 use crate::store::batch::Fence;
 use crate::types::error::Error;
 pub(crate) use schedule::Schedule;
 pub(crate) use shard::{Shard, View};
-pub(crate) use timers::{Due, MIN_BACKOFF};
+pub(crate) use timers::{Due, MAX_BACKOFF, MIN_BACKOFF};
 pub(crate) use write::{Capacity, NewContent, NewReceipt, ReplyBudget, Write, Written};
 
 /// A node's two clocks.
@@ -162,6 +169,28 @@ pub(crate) enum Committed {
 pub(crate) struct Load {
     claim: Fence,
     pub(crate) key: RecordKey,
+    purpose: Purpose,
+}
+
+/// What a loaded row is for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Purpose {
+    /// It is a record, or one half of it.
+    Record,
+    /// It may have the receipt of this idempotency key.
+    Receipt(RecordKey, Place),
+    /// It tells which receipts the shard has.
+    Recovery(PeriodKey),
+}
+
+impl Load {
+    /// The record that waits for it.
+    fn record(&self) -> RecordKey {
+        match &self.purpose {
+            Purpose::Receipt(key, _) => key.clone(),
+            Purpose::Record | Purpose::Recovery(_) => self.key.clone().unit(),
+        }
+    }
 }
 
 /// What a [`Shard`] needs done.
@@ -173,6 +202,8 @@ pub(crate) enum Output {
     Commit,
     /// Read the record, then call [`Shard::loaded`] or [`Shard::load_failed`].
     Load(Load),
+    /// Look for a single receipt, then call [`Shard::searched`]. No request waits for that.
+    Search(receipts::Search),
     /// Requests wait for a timer. Fire it at once under this hold of [`Access::Timers`].
     Fire(Hold),
     /// A wait has ended.

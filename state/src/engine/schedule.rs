@@ -1,4 +1,4 @@
-//! [`Schedule`]: when a node scans the store for due records, and which timers it runs (rules E7 and E11).
+//! [`Schedule`]: when a node scans the store for due records, and which timers it runs (rules E7, E11 and E32).
 //!
 //! A record that a scan has found is inspected. If it has a due timer, it waits for one of the limited places, and fires.
 
@@ -9,7 +9,9 @@ use funk::ShardId;
 use funk::time::Time;
 
 use super::invariants::Sampler;
+use super::pace::Workload;
 use super::{MIN_BACKOFF, Now};
+use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -26,6 +28,12 @@ const MAX_UPCOMING: usize = 8;
 /// The pause after a scan, for each [`MAX_ACTIVE`] records that it has read again.
 const SCAN_INTERVAL: Duration = Duration::from_millis(5);
 const OVERDUE_AFTER_MS: u64 = 1_000;
+/// How long a step counts against the pace. A longer one mostly waits, unless it handles the messages of an inbox.
+const PACED_FOR: Duration = Duration::from_millis(100);
+/// While the pace holds steps back, it is asked again this often.
+const PACE_INTERVAL: Duration = Duration::from_millis(10);
+/// Bounds how long the work of the past counts against the credit of requests.
+const MAX_DEBT: i64 = 256;
 
 pub(crate) type Id = (ShardId, RecordKey);
 
@@ -70,10 +78,14 @@ pub(crate) enum Output {
 struct Job {
     /// When its last step began.
     since: Time,
+    /// Until when that counts against the pace.
+    paced_until: Time,
     /// The lane whose place it has.
     lane: Option<usize>,
     /// Whether a scan has found it again, perhaps for another timer.
     was_skipped: bool,
+    /// For an inbox: the hint of messages that have arrived during its turn.
+    arrivals: Option<Id>,
 }
 
 #[derive(Default)]
@@ -102,7 +114,15 @@ pub(crate) struct Schedule {
     lanes: [Lane; 2],
     last_lane: usize,
     sampler: Sampler,
-    outputs: VecDeque<Output>,
+    /// The steps that wait for the pace.
+    ready: VecDeque<(Id, Step)>,
+    /// The running steps that count against `max_paced`, each with its `paced_until`.
+    paced: BTreeSet<(Time, Id)>,
+    max_paced: usize,
+    /// So many steps may begin beyond that limit.
+    credit: i64,
+    /// Whether steps were left when the outputs were last drained.
+    is_held: bool,
 }
 
 impl Schedule {
@@ -111,6 +131,7 @@ impl Schedule {
             concurrency,
             next_scan_ms: u64::MAX,
             lookahead: HORIZON,
+            max_paced: usize::MAX,
             ..Self::default()
         }
     }
@@ -120,21 +141,32 @@ impl Schedule {
         self.overdue
     }
 
+    /// Sets the limit of the [`Pace`](super::pace::Pace), and adds the credit that has accrued since the last call.
+    pub(crate) fn set_pace(&mut self, limit: usize, credit: i64) {
+        // Credit is not saved up, or a burst would begin with all of it.
+        let usable = if self.is_held { self.ready.len() } else { 0 };
+        self.credit = (self.credit + credit).clamp(-MAX_DEBT, usable as i64);
+        self.max_paced = limit;
+    }
+
+    /// Valid once the outputs are drained.
+    pub(crate) fn workload(&self) -> Workload {
+        Workload {
+            running: self.paced.len(),
+            is_held: self.is_held,
+        }
+    }
+
     pub(crate) fn handle_input(&mut self, input: Input, now: Now) {
         match input {
             Input::DueAt(due_ms) => self.scan_at(due_ms),
-            Input::Hint(id) => match (self.busy() < MAX_ACTIVE / 2, self.jobs.get_mut(&id)) {
-                (_, Some(job)) => job.was_skipped = true,
-                (true, None) => self.start(id, Step::Inspect, None, now),
-                // Scans take the oldest first, so hints cannot starve timers.
-                (false, None) => self.scan_at(0),
-            },
+            Input::Hint(id) => self.hint(id),
             Input::Scanned(Some(found)) => self.scanned(found, now),
             Input::Scanned(None) => {
                 (self.scanning, self.paused_until) = (None, now.lease + MIN_BACKOFF);
                 self.scan_at(0);
             }
-            Input::Ended(id, ended) => self.ended(id, ended, now),
+            Input::Ended(id, ended) => self.ended(id, ended),
         }
         self.check_invariants();
     }
@@ -149,7 +181,7 @@ impl Schedule {
         while self.next_slow().is_some_and(|at| at <= now.lease) {
             self.active.pop_first();
         }
-        if let Some(output) = self.outputs.pop_front() {
+        if let Some(output) = self.next_step(now) {
             return Some(output);
         }
         self.next_scan(now).filter(|at| *at <= now.lease)?;
@@ -166,10 +198,37 @@ impl Schedule {
 
     pub(crate) fn poll_timeout(&self, now: Now) -> Time {
         // Bounded, because the wall clock may step.
-        let times = [self.next_scan(now), self.next_slow()]
+        let pace = self.is_held.then(|| now.lease + PACE_INTERVAL);
+        let times = [self.next_scan(now), self.next_slow(), pace]
             .into_iter()
             .flatten();
         times.fold(now.lease + HORIZON, Time::min)
+    }
+
+    fn next_step(&mut self, now: Now) -> Option<Output> {
+        while self
+            .paced
+            .first()
+            .is_some_and(|(until, _)| *until <= now.lease)
+        {
+            self.paced.pop_first();
+        }
+        self.is_held =
+            !self.ready.is_empty() && self.paced.len() >= self.max_paced && self.credit <= 0;
+        if self.is_held {
+            return None;
+        }
+        let (id, step) = self.ready.pop_front()?;
+        let duration = match (id.1.key_type(), step) {
+            (Some(KeyType::Inbox), Step::Fire) => SLOW_AFTER,
+            _ => PACED_FOR,
+        };
+        let job = self.jobs.get_mut(&id).expect("each step has a job");
+        (job.since, job.paced_until) = (now.lease, now.lease + duration);
+        self.active.insert((job.since, id.clone()));
+        self.paced.insert((job.paced_until, id.clone()));
+        self.credit -= 1;
+        Some(Output::Process(id, step))
     }
 
     fn next_slow(&self) -> Option<Time> {
@@ -193,11 +252,35 @@ impl Schedule {
     }
 
     fn busy(&self) -> usize {
-        self.active.len() + self.lanes[FIRST_ATTEMPTS].waiting.len()
+        self.active.len() + self.ready.len() + self.lanes[FIRST_ATTEMPTS].waiting.len()
     }
 
     fn scan_at(&mut self, due_ms: u64) {
         self.next_scan_ms = self.next_scan_ms.min(due_ms);
+    }
+
+    fn hint(&mut self, id: Id) {
+        let has_room = self.busy() < MAX_ACTIVE / 2;
+        // Rule E37: an inbox takes its messages in by itself, unless that could leave them due for long.
+        if let (Some(KeyType::Arrival), Some((entity, _))) = (id.1.key_type(), id.1.as_part()) {
+            let inbox = (id.0, entity.part(KeyType::Inbox, b""));
+            match self.jobs.get_mut(&inbox) {
+                Some(job) if self.active.contains(&(job.since, inbox.clone())) => {
+                    return job.arrivals = Some(id);
+                }
+                None if has_room && self.lanes[FIRST_ATTEMPTS].waiting.is_empty() => {
+                    self.jobs.insert(inbox.clone(), Job::default());
+                    return self.ended(inbox, Ended::Ready { is_retry: false });
+                }
+                _ => {}
+            }
+        }
+        match (has_room, self.jobs.get_mut(&id)) {
+            (_, Some(job)) => job.was_skipped = true,
+            (true, None) => self.start(id, Step::Inspect, None),
+            // Scans take the oldest first, so hints cannot starve timers.
+            (false, None) => self.scan_at(0),
+        }
     }
 
     fn scanned(&mut self, found: Vec<(u64, Id)>, now: Now) {
@@ -226,21 +309,20 @@ impl Schedule {
             }
             match self.jobs.get_mut(&id) {
                 Some(job) => job.was_skipped = true,
-                None => self.start(id, Step::Inspect, None, now),
+                None => self.start(id, Step::Inspect, None),
             }
         }
     }
 
-    fn start(&mut self, id: Id, step: Step, lane: Option<usize>, now: Now) {
-        let job = self.jobs.entry(id.clone()).or_default();
-        (job.since, job.lane) = (now.lease, lane);
-        self.active.insert((now.lease, id.clone()));
-        self.outputs.push_back(Output::Process(id, step));
+    fn start(&mut self, id: Id, step: Step, lane: Option<usize>) {
+        self.jobs.entry(id.clone()).or_default().lane = lane;
+        self.ready.push_back((id, step));
     }
 
-    fn ended(&mut self, id: Id, ended: Ended, now: Now) {
+    fn ended(&mut self, id: Id, ended: Ended) {
         let job = self.jobs.get_mut(&id).expect("each step ends once");
         self.active.remove(&(job.since, id.clone()));
+        self.paced.remove(&(job.paced_until, id.clone()));
         if let Some(lane) = job.lane.take() {
             self.lanes[lane].running -= 1;
         }
@@ -249,12 +331,14 @@ impl Schedule {
             Ended::Ready { .. } if self.lanes[RETRIES].waiting.len() < MAX_WAITING_RETRIES => {
                 self.lanes[RETRIES].waiting.push_back(id);
             }
-            Ended::Ready { .. } => self.start(id, Step::Defer, None, now),
+            Ended::Ready { .. } => self.start(id, Step::Defer, None),
             Ended::Done | Ended::Failed => {
                 if job.was_skipped || ended == Ended::Failed {
                     self.scan_at(0);
                 }
-                self.jobs.remove(&id);
+                if let Some(arrivals) = self.jobs.remove(&id).and_then(|job| job.arrivals) {
+                    self.hint(arrivals);
+                }
             }
         }
         // The lanes take turns, so that neither starves.
@@ -265,7 +349,7 @@ impl Schedule {
             let id = self.lanes[lane].waiting.pop_front().expect("one waits");
             self.lanes[lane].running += 1;
             self.last_lane = lane;
-            self.start(id, Step::Fire, Some(lane), now);
+            self.start(id, Step::Fire, Some(lane));
         }
     }
 

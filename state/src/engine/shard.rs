@@ -8,9 +8,11 @@ use funk::{Epoch, ShardId};
 use super::batches::{BatchId, Batches};
 use super::durable::{News, Unsaved};
 use super::invariants::Sampler;
+use super::receipts::Receipts;
 use super::slot::{Outputs, Slot};
 use super::{
-    Abort, Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Reset, Ticket, Wait,
+    Abort, Access, Capacity, Committed, Denied, Hold, Load, Now, Output, Purpose, Reset, Ticket,
+    Wait,
 };
 use crate::format::index::SharedCatalog;
 use crate::format::key_type::KeyType;
@@ -26,7 +28,7 @@ use crate::types::limits::MAX_WAITING;
 ///
 /// A node keeps the value when it loses the shard, because it may regain it under the same epoch, and its fence must still grow.
 pub(crate) struct Shard {
-    id: ShardId,
+    pub(super) id: ShardId,
     is_owned: bool,
     /// Whether the store rejected a commit under the previous claim.
     follows_rejection: bool,
@@ -42,6 +44,7 @@ pub(crate) struct Shard {
     pub(super) outputs: Outputs,
     pub(super) unsaved: Unsaved,
     pub(super) news: News,
+    pub(super) receipts: Receipts,
     /// Read after each claim.
     pub(super) catalog: SharedCatalog,
     /// Counts the messages that were sent, through all claims.
@@ -72,6 +75,7 @@ impl Shard {
             outputs: Outputs::default(),
             unsaved: Unsaved::default(),
             news: News::default(),
+            receipts: Receipts::default(),
             catalog: SharedCatalog::default(),
             sent: 0,
         }
@@ -126,7 +130,7 @@ impl Shard {
         let claim = Fence::new(epoch.unwrap_or_default(), self.batches.next_claim());
         self.batches = Batches::new(claim);
         self.outputs.generation += 1;
-        (self.unsaved, self.news) = Default::default();
+        (self.unsaved, self.news, self.receipts) = Default::default();
         self.outputs.push(Output::News);
         (self.is_owned, self.follows_rejection, self.bytes) = (epoch.is_some(), false, 0);
         if self.is_owned {
@@ -158,7 +162,13 @@ impl Shard {
             self.outputs.push(Output::LostChanges);
         }
         for (key, slot) in &mut self.slots {
-            advance(key, slot, &self.batches, &mut self.outputs);
+            advance(
+                key,
+                slot,
+                &self.batches,
+                &mut self.receipts,
+                &mut self.outputs,
+            );
         }
     }
 
@@ -210,6 +220,7 @@ impl Shard {
         }
         self.batches.acknowledge();
         self.retire(BatchId::sent_with(fence));
+        self.evict_saved_receipts();
         for (_, ticket) in self
             .syncs
             .extract_if(.., |(batch, _)| self.batches.is_durable(*batch))
@@ -223,37 +234,57 @@ impl Shard {
 
     /// Whether a caller still waits for this load. If not, it may be reported as failed without being sent.
     pub(crate) fn needs(&self, load: &Load) -> bool {
-        let slot = self
-            .slots
-            .get(&load.key.clone().unit())
-            .filter(|_| load.claim == self.batches.claim);
-        slot.is_some_and(|slot| !slot.is_loaded && !slot.waiters.is_empty())
+        let is_awaited = || {
+            let slot = self.slots.get(&load.record());
+            slot.is_some_and(|slot| !slot.is_loaded && !slot.waiters.is_empty())
+        };
+        load.claim == self.batches.claim
+            && (matches!(load.purpose, Purpose::Recovery(_)) || is_awaited())
     }
 
     pub(crate) fn loaded(&mut self, load: &Load, value: Option<Bytes>) {
-        self.end_load(load, |slot, _| slot.load(value));
+        match &load.purpose {
+            _ if load.claim != self.batches.claim => {}
+            Purpose::Record => self.end_load(&load.record(), |slot, _| slot.load(value)),
+            Purpose::Receipt(key, place) => {
+                self.end_load(key, |slot, _| slot.load_candidate(key, *place, value))
+            }
+            Purpose::Recovery(row) => self.recovered(*row, value),
+        }
     }
 
     /// Requests the load again if a caller still waits for it, unless the store `is_down`.
     pub(crate) fn load_failed(&mut self, load: &Load, is_down: bool) {
-        self.end_load(load, |slot, outputs| {
+        match load.purpose {
+            _ if load.claim != self.batches.claim => {}
+            Purpose::Record | Purpose::Receipt(..) => self.retry_load(&load.record(), is_down),
+            Purpose::Recovery(row) => self.recovery_failed(row, is_down),
+        }
+    }
+
+    pub(super) fn retry_load(&mut self, key: &RecordKey, is_down: bool) {
+        self.end_load(key, |slot, outputs| {
             slot.deny(Denied::Unavailable, outputs, |_| is_down)
         });
     }
 
-    fn end_load(&mut self, load: &Load, apply: impl FnOnce(&mut Slot, &mut Outputs)) {
-        let key = load.key.clone().unit();
-        let slot = self.slots.get_mut(&key);
-        let Some(slot) = slot.filter(|_| load.claim == self.batches.claim) else {
+    fn end_load(&mut self, key: &RecordKey, apply: impl FnOnce(&mut Slot, &mut Outputs)) {
+        let Some(slot) = self.slots.get_mut(key) else {
             return;
         };
         slot.is_loading = false;
         // A reply is written without a load, and is then newer than what the load has read.
         if !slot.is_loaded {
             apply(slot, &mut self.outputs);
-            slot.account(&key, &mut self.bytes);
+            slot.account(key, &mut self.bytes);
         }
-        advance(&key, slot, &self.batches, &mut self.outputs);
+        advance(
+            key,
+            slot,
+            &self.batches,
+            &mut self.receipts,
+            &mut self.outputs,
+        );
     }
 }
 
@@ -284,20 +315,30 @@ impl Shard {
         }
         // A corrupt record is read again, in case it has been repaired.
         if slot.corrupt.is_some() && !slot.is_in_use() && self.batches.is_durable(slot.batch) {
-            (slot.is_loaded, slot.split) = (false, None);
+            (slot.is_loaded, slot.split, slot.place) = (false, None, None);
         }
         slot.last_used = now.lease;
         let (hold, is_claimed) = (self.outputs.hold(key.clone()), self.batches.is_claimed());
         if slot.arrive(hold.ticket, access, now.wall_ms, is_claimed) {
             return Ok((hold, None));
         }
-        advance(key, slot, &self.batches, &mut self.outputs);
+        advance(
+            key,
+            slot,
+            &self.batches,
+            &mut self.receipts,
+            &mut self.outputs,
+        );
         let wait = if is_claimed && slot.is_loaded {
             Wait::Turn
         } else {
             Wait::Store
         };
         Ok((hold, Some(wait)))
+    }
+
+    pub(crate) fn has_lock_holder(&self, key: &RecordKey) -> bool {
+        self.slots.get(key).is_some_and(|slot| slot.is_locked())
     }
 
     /// The caller has waited long enough for the store. If it only waits for its turn by now, it stays in the queue.
@@ -314,7 +355,16 @@ impl Shard {
     pub(crate) fn unlock(&mut self, hold: &Hold) {
         if let Some(slot) = self.slots.get_mut(&hold.key) {
             slot.leave(hold.ticket, &mut self.outputs);
-            advance(&hold.key, slot, &self.batches, &mut self.outputs);
+            advance(
+                &hold.key,
+                slot,
+                &self.batches,
+                &mut self.receipts,
+                &mut self.outputs,
+            );
+            if slot.place.is_some() {
+                self.evict_receipt(&hold.key);
+            }
         }
     }
 
@@ -441,15 +491,31 @@ impl Shard {
 }
 
 /// Takes the next step for a record's waiters. Nothing is loaded or served before the claim (rule E4).
-fn advance(key: &RecordKey, slot: &mut Slot, batches: &Batches, outputs: &mut Outputs) {
+fn advance(
+    key: &RecordKey,
+    slot: &mut Slot,
+    batches: &Batches,
+    receipts: &mut Receipts,
+    outputs: &mut Outputs,
+) {
     if !batches.is_claimed() {
         return;
     }
+    if !slot.is_loaded && !slot.is_loading && !slot.waiters.is_empty() {
+        let claim = batches.claim;
+        if let Some(KeyType::IdempotencyKey | KeyType::Period) = key.key_type() {
+            receipts.load(key, slot, claim, outputs);
+        } else {
+            slot.is_loading = true;
+            let (key, purpose) = (slot.stored_key(key), Purpose::Record);
+            outputs.push(Output::Load(Load {
+                claim,
+                key,
+                purpose,
+            }));
+        }
+    }
     if slot.is_loaded {
         slot.advance(key, outputs);
-    } else if !slot.is_loading && !slot.waiters.is_empty() {
-        slot.is_loading = true;
-        let (claim, key) = (batches.claim, slot.stored_key(key));
-        outputs.push(Output::Load(Load { claim, key }));
     }
 }

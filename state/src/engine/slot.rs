@@ -9,6 +9,7 @@ use super::batches::{BatchId, Batches};
 use super::write::change;
 use super::{Access, Denied, Hold, Output, Ticket};
 use crate::format::key_type::KeyType;
+use crate::format::periods::Place;
 use crate::format::record::{Record, RecordKey, State, Timer};
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
@@ -93,6 +94,8 @@ pub(super) struct Slot {
     is_queue_mixed: bool,
     /// The state in the first half, while the record is stored in two.
     pub(super) split: Option<Box<State>>,
+    /// The row of a period that has this receipt. Until the slot is loaded: the last row that was tried.
+    pub(super) place: Option<Place>,
     locked_by: Option<Ticket>,
     /// The entity has expired under the lock's holder (rule E15).
     is_revoked: bool,
@@ -174,6 +177,10 @@ impl Slot {
     #[cfg(feature = "http")]
     pub(super) fn is_revoked(&self, ticket: Ticket) -> bool {
         self.is_revoked && self.locked_by == Some(ticket)
+    }
+
+    pub(super) fn is_locked(&self) -> bool {
+        self.locked_by.is_some()
     }
 
     pub(super) fn is_locked_by_program(&self) -> bool {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::batches::BatchId;
 use super::durable::Notice;
 use super::inbox::Duty;
 use super::rows::{Edits, check_commit_size, consequences};
@@ -58,6 +59,8 @@ pub(crate) struct Capacity {
     pub(crate) is_store_full: bool,
     pub(crate) is_memory_exhausted: bool,
     pub(crate) replies: ReplyBudget,
+    /// Whether new receipts may go into periods (rule E34).
+    pub(crate) has_periods: bool,
 }
 
 pub(crate) struct NewReceipt<'a> {
@@ -96,6 +99,17 @@ pub(crate) struct Write<'a> {
     pub(crate) duty: Option<&'a Duty>,
 }
 
+impl Write<'_> {
+    /// The size of its state, rows and messages.
+    pub(crate) fn payload_bytes(&self) -> usize {
+        let state = self
+            .content
+            .as_ref()
+            .and_then(|new| new.content.state.as_ref());
+        state.map_or(0, |state| state.data.len()) + self.edits.bytes
+    }
+}
+
 pub(super) fn change(key: &RecordKey, record: &Record) -> Change {
     Change::new(key.0.clone(), record.encode(), record.due_ms())
 }
@@ -112,7 +126,11 @@ impl Shard {
         if mutated(Mutant::ReceiptsIgnored) {
             return Ok(None);
         }
-        Ok(record?.reply_for(subject, now_ms)?)
+        let reply = record?.reply_for(subject, now_ms)?;
+        if let (None, Subject::Request(_)) = (&reply, subject) {
+            self.receipts.check()?;
+        }
+        Ok(reply)
     }
 
     /// Queues a transaction for a commit. After an error nothing has changed.
@@ -178,7 +196,7 @@ impl Shard {
         &mut self,
         write: Write<'_>,
         grows: bool,
-        capacity: Capacity,
+        mut capacity: Capacity,
         now: Now,
     ) -> Result<(), Error> {
         let mut changes = self.prepare(&write, now)?;
@@ -192,27 +210,49 @@ impl Shard {
             let message = "the store cannot keep up with the changes; retry later";
             return Err(Error::new(ErrorKind::Overloaded, message));
         }
+        let mut idempotency_key = None;
         if let Some(receipt) = write.receipt {
-            changes.extend(self.add_receipt(receipt, capacity.replies, now)?);
+            idempotency_key =
+                matches!(receipt.subject, Subject::Request(_)).then_some(&receipt.hold.key);
+            // An import sends its messages from the receipt's record, which is then written under its own key.
+            capacity.has_periods &= write
+                .content
+                .as_ref()
+                .is_none_or(|new| new.hold != receipt.hold);
+            changes.extend(self.add_receipt(receipt, capacity, now)?);
         }
         if let Some(Duty::Message(inbox, ..)) = write.duty {
             changes.extend(self.consume(inbox, now));
         }
-        let Some(NewContent {
+        let batch = match write.content {
+            Some(new) => self.replace_content(new, write.edits, changes, now),
+            None => self.append(changes),
+        };
+        if let Some(key) = idempotency_key {
+            self.receipt_queued(key, batch);
+        }
+        Ok(())
+    }
+
+    /// Queues an entity's new content and its edits, together with other changes.
+    fn replace_content(
+        &mut self,
+        new: NewContent<'_>,
+        edits: Edits,
+        changes: Vec<Change>,
+        now: Now,
+    ) -> BatchId {
+        let NewContent {
             hold,
             content,
             is_own,
-        }) = write.content
-        else {
-            self.append(changes);
-            return Ok(());
-        };
+        } = new;
         let slot = self.held(hold).expect("the hold was checked");
         let old = std::mem::replace(&mut slot.record.content, content);
         (slot.is_own, slot.corrupt) = (is_own, None);
         slot.record.drop_expired_receipts(now.wall_ms);
         let (before, after) = (old.head(), slot.record.content.head());
-        let is_deleted = write.edits.deletes_entity || !slot.record.content.exists();
+        let is_deleted = edits.deletes_entity || !slot.record.content.exists();
         let notice = if is_deleted && old.exists() {
             Notice::Deleted
         } else if before.logs != after.logs || before.jobs != after.jobs {
@@ -223,17 +263,16 @@ impl Shard {
         let mut all = slot.changes(&hold.key);
         all.extend(changes);
         all.extend(
-            write
-                .edits
+            edits
                 .rows
                 .into_iter()
                 .map(|(key, value)| Change::new(key, value, None)),
         );
-        let mut deliveries = self.address(&hold.key, write.edits.sends, now);
-        deliveries.extend(write.edits.terms);
+        let mut deliveries = self.address(&hold.key, edits.sends, now);
+        deliveries.extend(edits.terms);
         let batch = self.append_with(all, deliveries);
         self.unsaved.add_content(batch, &hold.key, old, notice);
-        Ok(())
+        batch
     }
 
     /// Checks the limits, and returns the consequences of the new head. A transaction that no commit can hold would block its shard.
@@ -266,33 +305,39 @@ impl Shard {
         Ok(changes)
     }
 
-    /// Returns the change of a record other than the entity's, if it takes one.
+    /// Returns the changes of rows other than the entity's record.
     fn add_receipt(
         &mut self,
         new: NewReceipt<'_>,
-        budget: ReplyBudget,
+        capacity: Capacity,
         now: Now,
-    ) -> Result<Option<Change>, Error> {
+    ) -> Result<Vec<Change>, Error> {
+        let budget = capacity.replies;
         let mut receipt = Receipt {
             subject: new.subject,
             expires_ms: later(now.wall_ms, new.retention),
             reply: new.reply.filter(|reply| budget.admits(reply)),
         };
         if receipt.reply.is_none() && mutated(Mutant::BudgetDropsReceipt) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let bytes = receipt.reply.as_ref().map_or(0, Bytes::len);
         let record = &mut self.held(new.hold).expect("the hold was checked").record;
         let Subject::Call(call) = new.subject else {
+            let was_stored = !record.receipts.is_empty();
             record.add_receipt(receipt, now.wall_ms)?;
             let mut change = change(&new.hold.key, record);
-            if budget == ReplyBudget::Tight && bytes > TINY_REPLY_BYTES {
+            let is_reply_brief = budget == ReplyBudget::Tight && bytes > TINY_REPLY_BYTES;
+            if is_reply_brief {
                 change.due_ms = change.due_ms.min(Some(later(now.wall_ms, TIGHT_RETENTION)));
             }
-            return Ok(Some(change));
+            let may_join_period = capacity.has_periods && !is_reply_brief;
+            return Ok(self.place_receipt(change, was_stored, may_join_period, now));
         };
         if bytes <= TINY_REPLY_BYTES || bytes + record.reply_bytes() <= INLINE_REPLIES_BYTES {
-            return record.add_receipt(receipt, now.wall_ms).map(|()| None);
+            return record
+                .add_receipt(receipt, now.wall_ms)
+                .map(|()| Vec::new());
         }
         let apart = Record {
             content: Content::default(),
@@ -304,6 +349,6 @@ impl Shard {
         let key = new.hold.key.with_reply_to(call);
         let change = change(&key, &apart);
         self.slots.entry(key).or_default().fill(Ok(apart));
-        Ok(Some(change))
+        Ok(vec![change])
     }
 }

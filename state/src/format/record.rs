@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::format::head::Head;
 use crate::format::index;
 use crate::format::key_type::KeyType;
+use crate::format::periods::StoredReceipt;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
     MAX_KEY_BYTES, MAX_KIND_BYTES, MAX_RECEIPTS, MAX_REPLIES_BYTES, MAX_STATE_BYTES,
@@ -46,17 +47,20 @@ pub(crate) fn budgeted_bytes(key: &[u8], value: &[u8]) -> usize {
         Some(KeyType::IdempotencyKey) if value.len() > RECEIPT_BYTES + TINY_REPLY_BYTES => {
             value.len() - RECEIPT_BYTES
         }
+        Some(KeyType::Period) => StoredReceipt::in_row(key, value)
+            .map_or(0, |receipt| budgeted_bytes(receipt.key, receipt.record)),
         _ => 0,
     }
 }
 
-/// The shard of a stored key in a cluster with so many shards, for a restore. `None` if the key is malformed.
+/// The shard of a stored key in a cluster with so many shards, for a restore. `None` if no backup can have the key.
 pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
     use KeyType::*;
     let suffix = match KeyType::of(key)? {
         Entity => 0,
         IdempotencyKey => usize::from(*key.last()?) + 1,
         Reply => size_of::<u64>() + size_of::<u32>(),
+        Period => return None,
         Term | Mark | Catalog => return Some(index::SHARD),
         Rest | Arrival | Inbox | Job | Waiting | Row | Garbage => {
             return crate::format::keys::shard_of(key, shards);
@@ -129,11 +133,15 @@ impl RecordKey {
 
     /// Kind and key, if this is an entity.
     pub(crate) fn as_entity(&self) -> Option<(&str, Bytes)> {
+        let kind = self.entity_kind()?;
+        Some((kind, self.0.slice(2 + kind.len()..)))
+    }
+
+    pub(crate) fn entity_kind(&self) -> Option<&str> {
         let (Some(KeyType::Entity), [_, length, rest @ ..]) = (self.key_type(), &self.0[..]) else {
             return None;
         };
-        let (kind, key) = rest.split_at_checked(usize::from(*length))?;
-        Some((str::from_utf8(kind).ok()?, self.0.slice_ref(key)))
+        str::from_utf8(rest.get(..usize::from(*length))?).ok()
     }
 }
 
@@ -148,6 +156,7 @@ impl fmt::Display for RecordKey {
                 }
                 (Some(KeyType::Garbage), _) => f.write_str("a deleted collection"),
                 (Some(KeyType::Catalog), _) => f.write_str("the catalog of indexes"),
+                (Some(KeyType::Period), _) => f.write_str("the directory of receipts"),
                 _ => f.write_str("a receipt"),
             },
         }

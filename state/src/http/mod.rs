@@ -1,11 +1,13 @@
 //! Entities in handlers of axum, tonic and other tower services.
 
+pub(crate) mod console;
 pub(crate) mod fingerprint;
 pub(crate) mod following;
 pub(crate) mod read_ahead;
 pub(crate) mod replay;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -124,6 +126,8 @@ impl Entities {
 
     // Not generic, so that it is compiled once.
     fn wrap(&self, layer: ShardLayer, application: Application) -> Sharded {
+        let secrecy = &self.shell.node.traffic.has_secret_layer;
+        secrecy.fetch_or(layer.has_secret_keys(), Relaxed);
         let call_ids = CallIds::new(&Environment::current());
         let layer = layer.identify(Arc::new(move |key, timeout| {
             let call = CallIds::begin(call_ids.clone(), key);

@@ -17,6 +17,7 @@ use super::Shell;
 use super::node::MAX_HOLD;
 use super::records::cycles::Calling;
 use super::records::locking::{Held, Outcome};
+use super::records::requests::Timed;
 use super::transaction::access::ReadObserver;
 use super::transaction::draft::Draft;
 use super::transaction::{Commit, Receipt, Transaction};
@@ -129,6 +130,7 @@ pub(crate) struct Execution {
     has_called: AtomicBool,
     trace: Trace,
     cause: OnceLock<Option<Arc<Cause>>>,
+    timed: OnceLock<Option<Timed>>,
 }
 
 #[derive(Default)]
@@ -169,6 +171,7 @@ impl Shell {
                 has_called: AtomicBool::new(false),
                 trace: trace.clone(),
                 cause: OnceLock::new(),
+                timed: OnceLock::new(),
             }));
             let handled = AssertUnwindSafe(CURRENT.scope(running.0.clone(), handler))
                 .catch_unwind()
@@ -349,11 +352,23 @@ impl Execution {
         error
     }
 
+    /// Counts the request, once, unless it is background work.
+    pub(crate) fn count_for(&self, entity: &RecordKey) {
+        let request = &self.request;
+        if request.timer.is_none() && request.duty.is_none() {
+            let is_nested = !request.chain.is_empty() || request.identity.is_derived();
+            let records = &self.shell.records;
+            self.timed
+                .get_or_init(|| records.count_request(request.owned.shard, entity, is_nested));
+        }
+    }
+
     async fn lock(&self, kind: &str) -> Result<Outcome<Locks>, Error> {
         let (key, chain) = (
             RecordKey::entity(kind, &self.request.key)?,
             &self.request.chain,
         );
+        self.count_for(&key);
         if chain.is_empty() || mutated(Mutant::CyclesUndetected) {
             return self.take_locks(&key).await;
         }
@@ -390,6 +405,13 @@ impl Execution {
                     Outcome::New(held) => idempotency_key = Some(held),
                     Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
                 }
+            }
+            #[cfg(feature = "http")]
+            if self.request.chain.is_empty() {
+                let records = &self.shell.records;
+                records
+                    .pass_key_queue(owned.shard, key, &self.request.key)
+                    .await?;
             }
             let locked = self
                 .shell

@@ -95,3 +95,5 @@ pub const MAX_DERIVED_CALLS: usize = 65_536;
 pub const MAX_REJECTED_MESSAGES: usize = 1_000;
 /// Maximum size of a message whose sender is told of its rejection, in bytes. That commit holds it twice.
 pub const MAX_RETURNED_MESSAGE_BYTES: usize = 256 << 10;
+/// Maximum number of entities that [`top`](crate::EntityClient::top) reports for each measure.
+pub const MAX_TOP_KEYS: usize = 20;

@@ -43,7 +43,7 @@ fn needed_for_call(call: &Call<'_>) -> Certificate {
     match call {
         Call::Ask { .. } => Certificate::Client,
         Call::Probe(..) | Call::Get(..) | Call::Put(..) | Call::Page(..) => Certificate::Operator,
-        Call::Index(..) | Call::JobOutcome { .. } => Certificate::Operator,
+        Call::Index(..) | Call::JobOutcome { .. } | Call::Top => Certificate::Operator,
         Call::Operate(..) | Call::FailingTimers(..) => Certificate::Operator,
         Call::Inspect(..) | Call::Wake(..) | Call::Follow(..) => Certificate::Operator,
     }

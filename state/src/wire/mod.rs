@@ -124,6 +124,16 @@ pub(crate) enum Call<'a> {
         job: String,
         wait: std::time::Duration,
     },
+    /// Addressed to any shard of a node. Responds with its [`NodeTop`]. Since protocol version 7.
+    Top,
+}
+
+/// The busiest entities of one node.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NodeTop {
+    pub(crate) node: funk::NodeId,
+    pub(crate) are_keys_secret: bool,
+    pub(crate) tally: crate::engine::top::Tally,
 }
 
 /// The content of a record, or why it cannot be read.
@@ -253,6 +263,10 @@ pub(crate) enum Inspect {
     /// With the id of a rejected message. Both respond with whether it was there.
     ResendRejected(String, u64),
     DiscardRejected(String, u64),
+    /// Like [`Call::Page`], with empty contents. It may leave out the entities of other kinds than this.
+    Keys(Option<String>, Bytes),
+    /// Responds with the names of the kinds that the owner's program has.
+    Kinds,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 )]
 
 mod backups;
+mod busy;
 mod conditions;
 mod counter;
 mod custody;
@@ -15,6 +16,7 @@ mod failover;
 mod http;
 mod indexes;
 mod lapses;
+mod listing;
 mod postgres;
 mod processes;
 mod programs;

@@ -80,6 +80,20 @@ fn e11_no_number_of_retries_hides_a_first_attempt() {
     assert_eq!(run(4, &timers, 2_000)[&0], 1_000);
 }
 
+#[test]
+fn e32_steps_pass_the_limit_for_new_credit_and_when_others_take_long() {
+    let mut schedule = Schedule::new(64);
+    for n in 0..20 {
+        let id = (ShardId(n), RecordKey(Default::default()));
+        schedule.handle_input(Input::Hint(id), at(0));
+    }
+    let begun = [(0, 1_000), (10, 0), (20, 5), (30, -9), (40, 5), (200, 0)].map(|(ms, credit)| {
+        schedule.set_pace(2, credit);
+        std::iter::from_fn(|| schedule.poll_output(at(ms))).count()
+    });
+    assert_eq!(begun, [2, 0, 3, 0, 0, 2]);
+}
+
 proptest! {
     #![proptest_config(seeded(40))]
 

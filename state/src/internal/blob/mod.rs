@@ -38,6 +38,7 @@ pub use crate::shell::records::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
 use crate::shell::transaction::access::{self, Reader};
 pub use crate::shell::transaction::attempt::Attempt;
+pub use crate::shell::transaction::steps::replay::Outcomes;
 pub use crate::shell::transaction::steps::results::Step;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
@@ -59,6 +60,11 @@ pub type Gathered = Result<Buffered, Body>;
 /// Makes the logs and errors of this process show a hash in place of a key, whatever its kind.
 pub fn redact_keys() {
     ARE_KEYS_SECRET.store(true, Relaxed);
+}
+
+/// A key for logs: a hash of it after [`redact_keys`].
+pub fn redacted(key: &[u8]) -> String {
+    shown_key(key)
 }
 
 /// The time since 1970 that timers follow. The node must have started.
@@ -125,6 +131,25 @@ impl BlobRef {
     /// The entity's kind.
     pub fn kind(&self) -> &KindName {
         &self.kind
+    }
+
+    /// Counts a request for the entity. The result is to be kept until the response. A call from another entity `is_nested`.
+    pub fn count_request(&self, is_nested: bool) -> Option<impl Send + use<>> {
+        let entity = self.record_key().ok()?;
+        self.shell
+            .records
+            .count_request(self.owned.shard, &entity, is_nested)
+    }
+
+    /// Counts a request that was shed, and returns the entity's name for the warning.
+    pub fn count_shed(&self) -> Option<String> {
+        self.count_request(true);
+        let entity = self.record_key().ok()?;
+        Some(
+            self.shell
+                .records
+                .count_rejection(self.owned.shard, &entity),
+        )
     }
 
     fn record_key(&self) -> Result<RecordKey, Error> {

@@ -3,6 +3,7 @@
 mod clock;
 pub(super) mod counters;
 pub(super) mod metrics;
+mod traffic;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use crate::wire::call_ids::CallIds;
 use clock::Clock;
 use counters::Counters;
 use metrics::Metrics;
+use traffic::Traffic;
 
 /// How long timers, messages and jobs are held for the lease to return (rule S6b). A node that is cut off never learns that its shards
 /// have moved, and its program should soon stop a job that another node has started again.
@@ -34,6 +36,7 @@ pub(crate) struct Settings {
 
 pub(crate) struct Node {
     pub(crate) settings: Settings,
+    pub(crate) traffic: Traffic,
     started: OnceLock<Started>,
 }
 
@@ -53,6 +56,7 @@ impl Node {
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             settings,
+            traffic: Traffic::default(),
             started: OnceLock::new(),
         }
     }

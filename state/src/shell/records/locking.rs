@@ -4,11 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::time::Time;
+#[cfg(feature = "http")]
+use funk_http::internal::proxy::LimitedRequest;
 
 use super::Records;
 use crate::engine::health::OUTAGE_TIMEOUT;
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Denied, Hold, Reset, View, Wait};
+use crate::format::key_type::KeyType;
 use crate::format::record::{RecordKey, Subject};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::shards::{SharedShard, State, Woken};
@@ -18,15 +22,42 @@ use crate::types::error::{Error, ErrorKind};
 pub(crate) struct Held {
     pub(crate) shard: Arc<SharedShard>,
     pub(crate) hold: Hold,
+    /// Set if it has the lock of an entity.
+    locked_at: Option<Time>,
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
         self.step(|shard, hold| shard.unlock(hold));
+        if let Some(since) = self.locked_at {
+            self.shard.count_lock_time(&self.hold.key, since);
+        }
     }
 }
 
 impl Held {
+    pub(crate) fn new(shard: Arc<SharedShard>, hold: Hold) -> Self {
+        Self {
+            shard,
+            hold,
+            locked_at: None,
+        }
+    }
+
+    fn is_of_entity(&self) -> bool {
+        self.hold.key.key_type() == Some(KeyType::Entity)
+    }
+
+    /// It has got its access.
+    fn entered(mut self, access: Access, now: Time) -> Self {
+        if self.is_of_entity() && matches!(access, Access::Lock | Access::LockAfterTimers) {
+            self.locked_at = Some(now);
+            #[cfg(feature = "http")]
+            LimitedRequest::locks();
+        }
+        self
+    }
+
     pub(crate) fn step<T>(&self, inputs: impl FnOnce(&mut State, &Hold) -> T) -> T {
         self.shard.step(|shard| inputs(shard, &self.hold))
     }
@@ -106,17 +137,29 @@ impl Records {
         let shard = self.shards.get(owned.shard)?;
         loop {
             let now = self.node.now();
-            let (hold, wait) = shard.step(|shard| {
+            let queued = shard.step(|shard| {
                 let (hold, wait) = shard.lock(owned.epoch, key, access, now)?;
                 let wait = wait.map(|wait| (wait, shard.is_claimed(), shard.wait(hold.ticket)));
                 Ok((hold, wait))
+            });
+            let (hold, wait) = queued.inspect_err(|error: &Error| {
+                if error.kind() == ErrorKind::Overloaded {
+                    self.count_rejection(owned.shard, key);
+                }
             })?;
-            let held = Held {
-                shard: shard.clone(),
-                hold,
+            let held = Held::new(shard.clone(), hold);
+            // Rule Q8. A duplicate waits for the record of its idempotency key, and is in no other request's way.
+            #[cfg(feature = "http")]
+            let _waiting = match wait {
+                Some((Wait::Turn, ..)) if held.is_of_entity() => LimitedRequest::waits(),
+                Some((Wait::Turn, ..)) => {
+                    LimitedRequest::withdraw();
+                    None
+                }
+                _ => None,
             };
             let woken = match wait {
-                None => return Ok(held),
+                None => return Ok(held.entered(access, now.lease)),
                 Some((Wait::Turn, _, woken)) => woken.await.ok(),
                 // A load is worth trying even so, but not for a request that may use no state.
                 Some((Wait::Store, is_claimed, _))
@@ -129,7 +172,7 @@ impl Records {
                 Some((Wait::Store, _, woken)) => Box::pin(self.await_store(&held, woken)).await,
             };
             match woken {
-                Some(Ok(())) => return Ok(held),
+                Some(Ok(())) => return Ok(held.entered(access, self.node.environment().now())),
                 Some(Err(Denied::Reset(_))) => {}
                 Some(Err(Denied::Moving)) => {
                     return Err(self.custody.obstacle().unwrap_or_else(Error::moving));

@@ -4,6 +4,7 @@ mod backlogs;
 pub(crate) mod cycles;
 pub(crate) mod locking;
 pub(super) mod reads;
+pub(crate) mod requests;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -48,6 +49,8 @@ impl Records {
             is_store_full,
             is_memory_exhausted: self.shards.tasks.memory.is_exhausted(),
             replies: self.gateway.reply_budget(is_store_full),
+            has_periods: self.gateway.has_periods()
+                && self.shards.tasks.memory.has_room_for_receipts(),
         }
     }
 

@@ -7,6 +7,8 @@ mod timer_errors;
 mod timers;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use funk_history::trace::Trace;
@@ -21,6 +23,7 @@ use super::records::Records;
 use super::records::locking::Outcome;
 use super::registry::Registry;
 use super::shards::Shards;
+use super::transaction::stored::MAX_FURTHER_PAGES;
 use crate::types::error::Error;
 use running::RunningJobs;
 use timer_errors::TimerErrors;
@@ -28,6 +31,8 @@ use timer_errors::TimerErrors;
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Further jobs are deferred in the store, because each scan must read past all that wait.
 const MAX_WAITING_JOBS: usize = 1_024;
+/// How long the messages of one inbox may keep a thread. Their handlers may never await anything.
+const TIME_SLICE: Duration = Duration::from_micros(500);
 
 pub(crate) struct Scheduler {
     node: Arc<Node>,
@@ -41,6 +46,10 @@ pub(crate) struct Scheduler {
     jobs: Semaphore,
     /// Permits for the jobs that run or wait for that.
     due_jobs: Semaphore,
+    /// Permits for the pages of outcomes that attempts hold (rule W11).
+    further_pages: Arc<Semaphore>,
+    /// The time from which the next message yields to other tasks.
+    slice_ends: AtomicU64,
     pub(super) running: RunningJobs,
     pub(super) timer_errors: TimerErrors,
 }
@@ -58,8 +67,20 @@ impl Scheduler {
             shell: shell.clone(),
             jobs: Semaphore::new(settings.job_concurrency),
             due_jobs: Semaphore::new(settings.job_concurrency + MAX_WAITING_JOBS),
+            slice_ends: AtomicU64::new(0),
+            further_pages: Arc::new(Semaphore::new(MAX_FURTHER_PAGES)),
             running: RunningJobs::default(),
             timer_errors: TimerErrors::default(),
+        }
+    }
+
+    /// Rule E32: one step handles many messages, so each is charged too.
+    async fn pace_message(&self) {
+        self.node.traffic.credit.fetch_sub(1, Relaxed);
+        let now = || self.node.environment().now();
+        if now().0 >= self.slice_ends.load(Relaxed) {
+            tokio::task::yield_now().await;
+            self.slice_ends.store((now() + TIME_SLICE).0, Relaxed);
         }
     }
 

@@ -1,6 +1,7 @@
-//! Drives the node's [`Schedule`], and runs the handlers of timers (rules E7, E10 and E11).
+//! Drives the node's [`Schedule`], and runs the handlers of timers (rules E7, E10, E11 and E32).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use funk::internal::extension::Worked;
@@ -11,10 +12,12 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::{HANDLER_TIMEOUT, Scheduler};
+use crate::engine::pace::ROUND;
 use crate::engine::schedule::{Ended, Id, Input, Output, Step};
 use crate::engine::{Access, Due, MIN_BACKOFF, Now, Schedule, Shard};
 use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
+use crate::lock;
 use crate::shell::custody::Standing;
 use crate::shell::execution::Request;
 use crate::shell::node::MAX_HOLD;
@@ -41,8 +44,13 @@ impl Scheduler {
         let environment = self.node.environment();
         let mut schedule = Schedule::new(self.node.settings.timer_concurrency);
         let (mut scans, retries) = (FuturesUnordered::new(), RetryTurn::default());
+        let (traffic, mut lag_due) = (&self.node.traffic, environment.now());
         loop {
             let now = self.node.now();
+            schedule.set_pace(
+                lock(&traffic.pace).limit(now.lease),
+                traffic.credit.swap(0, Relaxed),
+            );
             while let Some(output) = schedule.poll_output(now) {
                 match output {
                     Output::Scan { until_ms, limit } => scans.push(self.scan(until_ms, limit)),
@@ -51,6 +59,12 @@ impl Scheduler {
                         drop(environment.spawn(self.clone().process(id, step, turn)))
                     }
                 }
+            }
+            lock(&traffic.pace).set_workload(schedule.workload(), now.lease);
+            if now.lease >= lag_due && !schedule.workload().is_light() {
+                lag_due = now.lease + ROUND;
+                tokio::task::yield_now().await;
+                lock(&traffic.pace).set_lag(environment.now().since(now.lease));
             }
             self.node.metrics().overdue(schedule.overdue());
             let event = tokio::select! {
@@ -62,7 +76,7 @@ impl Scheduler {
             match event {
                 TimerEvent::Schedule(input) => schedule.handle_input(input, self.node.now()),
                 TimerEvent::Awaited(shard, hold) => {
-                    drop(environment.spawn(self.clone().fire_awaited(Held { shard, hold })))
+                    drop(environment.spawn(self.clone().fire_awaited(Held::new(shard, hold))))
                 }
             }
         }
@@ -193,6 +207,9 @@ impl Scheduler {
             }
             (Some(_), Step::Fire) if key_type == Some(KeyType::Inbox) => {
                 Box::pin(self.deliver(guard, held)).await?
+            }
+            (None, Step::Fire) if key_type == Some(KeyType::Inbox) => {
+                Box::pin(self.receive(guard, held)).await?
             }
             (Some(Due { is_retry, .. }), Step::Inspect) => return Some(Ended::Ready { is_retry }),
             (Some(due), Step::Fire) => return Box::pin(self.fire(guard, held, due)).await,

@@ -36,7 +36,9 @@ use crate::lock;
 use crate::store::Store;
 use crate::store::log::LogStore;
 use crate::types::error::{Context, Error, ErrorKind};
-use crate::wire::{Call, FOLLOW_MESSAGE, Inspect, UNKNOWN_CALL, WITH_HEADS, WITH_SECTIONS, encode};
+use crate::wire::{
+    Call, FOLLOW_MESSAGE, Inspect, NodeTop, UNKNOWN_CALL, WITH_HEADS, WITH_SECTIONS, encode,
+};
 
 pub(crate) struct EntityService(pub(crate) Arc<Server>);
 
@@ -158,6 +160,7 @@ impl Server {
             Box::pin(pipeline.clone().claim_shards(queues.claims, on_indexes)),
             Box::pin(pipeline.clone().commit_batches(queues.commits)),
             Box::pin(pipeline.clone().load_records(queues.loads)),
+            Box::pin(pipeline.clone().search_single_receipts(queues.searches)),
             Box::pin(pipeline.clone().scan_ranges(queues.scans)),
             Box::pin(self.scheduler.clone().fire_timers(queues.timers)),
             Box::pin(shell.node.clone().compare_clocks()),
@@ -217,7 +220,10 @@ impl Server {
                     | Call::FailingTimers(_)
                     | Call::Index(_)
                     | Call::Wake(_)
-                    | Call::Inspect(Inspect::Scan(_) | Inspect::Jobs(_))
+                    | Call::Top
+                    | Call::Inspect(
+                        Inspect::Scan(_) | Inspect::Jobs(_) | Inspect::Keys(..) | Inspect::Kinds
+                    )
             )
             && call.cluster.shard_of(b"") != Some(owned.shard)
         {
@@ -245,6 +251,14 @@ impl Server {
                 Ok(encode(
                     &Box::pin(self.await_outcome(&call.guard, &entity, &job, wait)).await?,
                 ))
+            }
+            Call::Top => {
+                let node = &self.shell.node;
+                Ok(encode(&NodeTop {
+                    node: node.name().clone(),
+                    are_keys_secret: node.traffic.are_keys_secret(),
+                    tally: node.traffic.busiest(node.environment().now()),
+                }))
             }
             Call::Wake(wake) => {
                 self.shell.shards.wake(wake);

@@ -8,15 +8,18 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use funk::limits::MAX_SHARDS;
+use funk::time::Time;
 use funk::{OwnedShard, ShardGuard, ShardId};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, oneshot};
 
 use super::node::Node;
 use crate::engine::durable::Seen;
+use crate::engine::receipts::Search;
 use crate::engine::schedule::Input;
 use crate::engine::{Denied, Hold, Load, Output, Shard, Ticket};
 use crate::format::key_type::KeyType;
+use crate::format::record::RecordKey;
 use crate::lock;
 use crate::store::{Fence, Scan, Scanned};
 use crate::types::error::Error;
@@ -44,6 +47,7 @@ pub(super) struct Tasks {
     pub(super) claims: UnboundedSender<Arc<SharedShard>>,
     pub(super) commits: UnboundedSender<Arc<SharedShard>>,
     pub(super) loads: UnboundedSender<(Arc<SharedShard>, Load)>,
+    searches: UnboundedSender<(Arc<SharedShard>, Search)>,
     pub(super) scans: UnboundedSender<QueuedScan>,
     pub(super) timers: UnboundedSender<TimerEvent>,
     pub(super) memory: Memory,
@@ -54,6 +58,7 @@ pub(super) struct Queues {
     pub(super) claims: UnboundedReceiver<Arc<SharedShard>>,
     pub(super) commits: UnboundedReceiver<Arc<SharedShard>>,
     pub(super) loads: UnboundedReceiver<(Arc<SharedShard>, Load)>,
+    pub(super) searches: UnboundedReceiver<(Arc<SharedShard>, Search)>,
     pub(super) scans: UnboundedReceiver<QueuedScan>,
     pub(super) timers: UnboundedReceiver<TimerEvent>,
 }
@@ -83,6 +88,7 @@ impl Shards {
         let claims = unbounded_channel();
         let commits = unbounded_channel();
         let loads = unbounded_channel();
+        let searches = unbounded_channel();
         let scans = unbounded_channel();
         let timers = unbounded_channel();
         let tasks = Arc::new(Tasks {
@@ -90,6 +96,7 @@ impl Shards {
             claims: claims.0,
             commits: commits.0,
             loads: loads.0,
+            searches: searches.0,
             scans: scans.0,
             timers: timers.0,
             memory,
@@ -98,6 +105,7 @@ impl Shards {
             claims: claims.1,
             commits: commits.1,
             loads: loads.1,
+            searches: searches.1,
             scans: scans.1,
             timers: timers.1,
         };
@@ -213,12 +221,23 @@ impl DerefMut for State {
 }
 
 impl SharedShard {
+    pub(super) fn count_lock_time(&self, record: &RecordKey, since: Time) {
+        let node = &self.tasks.node;
+        let now = node.environment().now();
+        node.traffic.add_activity(self.id, record, now, |activity| {
+            activity.lock_micros = now.since(since).as_micros() as u64;
+        });
+    }
+
     /// Passes inputs to the shard, and carries out its outputs.
     pub(super) fn step<T>(self: &Arc<Self>, inputs: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
-        let before = state.memory();
+        let (before, receipts) = (state.memory(), state.receipts_in_periods());
         let result = inputs(&mut state);
         self.tasks.memory.change(before, state.memory());
+        self.tasks
+            .memory
+            .change_receipts(receipts, state.receipts_in_periods());
         self.drain(&mut state);
         result
     }
@@ -259,6 +278,7 @@ impl SharedShard {
                 Output::Claim => _ = tasks.claims.send(self.clone()),
                 Output::Commit => _ = tasks.commits.send(self.clone()),
                 Output::Load(load) => _ = tasks.loads.send((self.clone(), load)),
+                Output::Search(search) => _ = tasks.searches.send((self.clone(), search)),
                 Output::Fire(hold) => {
                     _ = tasks.timers.send(TimerEvent::Awaited(self.clone(), hold))
                 }

@@ -6,7 +6,7 @@
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
 //! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
-//! | [`steps`], [`attempt`] | the steps, waits and signals of jobs: rules W1 to W10 |
+//! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W12 |
 
 pub(crate) mod access;
 pub(crate) mod attempt;
@@ -14,6 +14,7 @@ mod changes;
 pub(crate) mod draft;
 mod rejections;
 pub(crate) mod steps;
+pub(crate) mod stored;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -306,6 +307,7 @@ fn queue(
     }
     let capacity = records.capacity();
     let now = records.node.now();
+    let bytes = write.payload_bytes() as u64;
     let queued = seen.step(|shard, seen| {
         let receipt = write.receipt.as_ref().map(|receipt| receipt.hold);
         // A receipt must not outlive a reset that has discarded what its request saw.
@@ -322,6 +324,12 @@ fn queue(
         let ticket = shard.sync(receipt.into_iter().chain([seen]))?;
         Ok((written, ticket.map(|ticket| shard.wait(ticket))))
     });
+    if bytes > 0 && matches!(queued, Ok((Ok(Written::Queued), _))) {
+        let traffic = &records.node.traffic;
+        traffic.add_activity(seen.shard.id, &seen.hold.key, now.lease, |activity| {
+            activity.written_bytes = bytes
+        });
+    }
     let shard_durable = commit.awaits_shard.then(|| seen.sync_shard());
     async {
         let (written, woken) = queued?;

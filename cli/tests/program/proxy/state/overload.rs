@@ -99,6 +99,59 @@ fn the_excess_of_a_burst_is_rejected_before_the_program_sees_it() {
 }
 
 #[test]
+fn only_the_excess_of_a_busy_key_is_rejected_and_the_key_is_named() {
+    const REQUESTS: usize = 60;
+    let scratch = Scratch::new("overload-key");
+    let mut proxy = Puppet::alone(&scratch, "--state log --queue-timeout 0");
+    let path = "POST /c/a%1Bn";
+    let (_client, mut holder) = proxy.call(path, "");
+    holder.put("first").is(204, "");
+    let [mut next, mut last] = ["", KEY].map(|headers| {
+        let (client, handler) = proxy.call(path, headers);
+        (handler.begin("GET", "", b""), handler, client)
+    });
+    only_this_key_passes(&proxy, "bob");
+    let mut clients = Vec::from_iter((0..REQUESTS).map(|_| send(&proxy.http, path, "", b"")));
+    only_this_key_passes(&proxy, "bob");
+    holder.respond(200, "");
+    proxy
+        .node
+        .logs(&["the key \"a\\u{1b}n\" of the kind proxy is overloaded"]);
+    only_this_key_passes(&proxy, "bob");
+    for (read, handler, _) in [&mut next, &mut last] {
+        read.close();
+        handler.respond(200, "");
+    }
+    let requests = proxy.requests;
+    std::thread::spawn(move || {
+        requests
+            .iter()
+            .for_each(|mut handler| handler.respond(200, ""))
+    });
+    let responses = clients.iter_mut().map(Peer::read);
+    let shed = Vec::from_iter(responses.filter(|response| response.status() != 200));
+    for response in &shed {
+        response.is(503, "this key is overloaded");
+        assert_eq!(response.header("funk-executed"), Some("no"));
+    }
+    assert!((1..REQUESTS).contains(&shed.len()));
+
+    let top = ["state", "top", "--connect", &proxy.node.addr.to_string()];
+    let json = scratch
+        .funk(&[&top[..], &["--json"]].concat())
+        .json()
+        .remove(0);
+    assert_eq!(json["keys"][0]["rejections"], shed.len());
+    assert_eq!(json["keys"][0]["requests"], REQUESTS + 3);
+    assert!(
+        scratch
+            .funk(&top)
+            .succeeds()
+            .contains("5 B  proxy a\\u{1b}n\n")
+    );
+}
+
+#[test]
 fn a_probe_that_waits_behind_requests_is_no_failure() {
     let scratch = Scratch::new("overload-probe");
     let mut pool = Pool::start(&scratch, "--no-shedding", work_briefly);

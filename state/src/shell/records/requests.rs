@@ -1,0 +1,89 @@
+//! Counts and times the requests for each entity, and queues those for a busy one (rules E32, E33 and Q8).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use funk::ShardId;
+use funk::time::Time;
+#[cfg(feature = "http")]
+use funk_http::internal::proxy::LimitedRequest;
+
+use super::Records;
+use crate::format::record::{RecordKey, quote, redact};
+use crate::lock;
+use crate::shell::node::Node;
+#[cfg(feature = "http")]
+use crate::types::error::{Error, ErrorKind};
+
+/// At most one request is timed in this interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
+/// Enough for one message: its three steps, and its handler.
+const CREDIT_PER_REQUEST: i64 = 4;
+
+/// Times a request until it is dropped.
+pub(crate) struct Timed(Arc<Node>, Time);
+
+impl Drop for Timed {
+    fn drop(&mut self) {
+        let now = self.0.environment().now();
+        lock(&self.0.traffic.pace).request_ended(now.since(self.1), now);
+    }
+}
+
+impl Records {
+    /// The result is to be kept until the response. A request that `is_nested` in other work does not affect the pace.
+    pub(crate) fn count_request(
+        &self,
+        shard: ShardId,
+        entity: &RecordKey,
+        is_nested: bool,
+    ) -> Option<Timed> {
+        let (traffic, now) = (&self.node.traffic, self.node.environment().now());
+        traffic.add_activity(shard, entity, now, |activity| activity.requests = 1);
+        if is_nested {
+            return None;
+        }
+        traffic.credit.fetch_add(CREDIT_PER_REQUEST, Relaxed);
+        if now.0 < traffic.next_sample.load(Relaxed) || self.is_contended(shard, entity) {
+            return None;
+        }
+        traffic
+            .next_sample
+            .store((now + SAMPLE_INTERVAL).0, Relaxed);
+        lock(&traffic.pace).request_began();
+        Some(Timed(self.node.clone(), now))
+    }
+
+    /// Returns the entity's name for the warning.
+    pub(crate) fn count_rejection(&self, shard: ShardId, entity: &RecordKey) -> String {
+        let (traffic, now) = (&self.node.traffic, self.node.environment().now());
+        traffic.add_activity(shard, entity, now, |activity| activity.rejections = 1);
+        let (kind, key) = entity.as_entity().unwrap_or_default();
+        let show = if traffic.are_keys_secret() {
+            redact
+        } else {
+            quote
+        };
+        format!("{} of the kind {kind}", show(&key))
+    }
+
+    /// Makes the current HTTP request wait in the queue of its entity, if that is locked. Cancel safe.
+    #[cfg(feature = "http")]
+    pub(crate) async fn pass_key_queue(
+        &self,
+        shard: ShardId,
+        entity: &RecordKey,
+        key: &[u8],
+    ) -> Result<(), Error> {
+        let lock = || self.is_contended(shard, entity).then(|| entity.0.clone());
+        let turn = LimitedRequest::await_turn(key, lock, || self.count_rejection(shard, entity));
+        turn.await
+            .map_err(|reason| Error::new(ErrorKind::Overloaded, reason))
+    }
+
+    fn is_contended(&self, shard: ShardId, entity: &RecordKey) -> bool {
+        let shard = self.shards.get(shard);
+        shard.is_ok_and(|shard| shard.step(|shard| shard.has_lock_holder(entity)))
+    }
+}
