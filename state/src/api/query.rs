@@ -174,7 +174,10 @@ impl EntityClient {
                 "listings and indexes are available once all nodes have been upgraded",
             ),
             // All these calls can be repeated.
-            ErrorKind::Ambiguous => Error::new(ErrorKind::Unavailable, error.to_string()),
+            ErrorKind::Ambiguous => Error::new(
+                ErrorKind::Unavailable,
+                "no owner completed the request in time; see `funk status`, and retry",
+            ),
             _ => error,
         })?;
         postcard::from_bytes(&response)
