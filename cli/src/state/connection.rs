@@ -36,7 +36,7 @@ impl Connection {
     }
 
     /// Starts the client. The name of a pod that restarts has no address, so one name that resolves is enough.
-    fn start(&self) -> Result<(Client, Vec<SocketAddr>), Failure> {
+    pub(super) fn start(&self) -> Result<(Client, Vec<SocketAddr>), Failure> {
         let (mut known, mut errors) = (Vec::new(), Vec::new());
         for host_port in &self.connect {
             match host_port.addresses("--connect") {
@@ -54,7 +54,11 @@ impl Connection {
     }
 
     /// The number of shards, from the first node that has joined the cluster.
-    async fn shards(&self, client: &Client, addresses: &[SocketAddr]) -> Result<u32, Failure> {
+    pub(super) async fn shards(
+        &self,
+        client: &Client,
+        addresses: &[SocketAddr],
+    ) -> Result<u32, Failure> {
         let mut reason = String::new();
         for address in addresses {
             reason = match client.status(*address).await {

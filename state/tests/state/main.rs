@@ -5,15 +5,18 @@
 )]
 
 mod backups;
+mod busy;
 mod conditions;
 mod counter;
 mod custody;
 mod disk;
 mod disk_space;
 mod evolution;
+mod failover;
 mod http;
 mod indexes;
 mod lapses;
+mod listing;
 mod postgres;
 mod processes;
 mod programs;

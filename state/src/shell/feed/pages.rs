@@ -13,7 +13,7 @@ use crate::types::feed::position::{Position, Progress, ScanCursor};
 use crate::types::feed::{FeedError, Filter, Gap, Page, Start};
 use crate::wire::feed::Records;
 
-/// How long a reader that has all changes pauses. Each read costs a write (rule H3), so it should cover several commits.
+/// How long a reader that has all changes pauses. Each read costs a barrier (rule H3), so it should cover several commits.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Fills a page from records. The reader has the first `passed` changes of the first one.

@@ -9,9 +9,9 @@ use super::entry::Entry;
 use super::unapplied::Scope;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
+use crate::store::Pending;
 use crate::store::control::{Position, Row};
 use crate::store::feed::{Bounds, FeedStore, Stored};
-use crate::store::{Pending, Store};
 
 impl FeedStore for LogStore {
     fn peek(&self) -> Pending<'_, Bounds> {
@@ -21,7 +21,7 @@ impl FeedStore for LogStore {
     fn publish(&self) -> Pending<'_, Bounds> {
         Box::pin(async {
             if !mutated(Mutant::FeedReadWithoutBarrier) {
-                self.claim(&[]).await?;
+                self.barrier().await?;
             }
             self.peek().await
         })
