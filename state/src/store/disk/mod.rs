@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | [`blocks`] | the file's layout, its checksums and its holes |
 //! | [`tables`] | the rows, and their rewrite |
+//! | [`absent`] | remembers where the file has no rows |
 //! | [`value`], [`pieces`] | the stored form of small and large values |
 //! | [`release`], [`free_list`], [`block_set`] | returns unused blocks to the file system |
 
+mod absent;
 mod block_set;
 mod blocks;
 mod free_list;
@@ -27,6 +29,7 @@ use redb::ReadableDatabase;
 use super::batch::row_bytes;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
+use absent::Absent;
 use blocks::{Backend, Blocks};
 pub(super) use release::Effort;
 use tables::{Layout, ReadTables, WriteTables};
@@ -262,6 +265,7 @@ impl Database {
         let tables = ReadTables::open(&transaction).map_err(|error| self.error(error))?;
         let reader = Arc::new(ReaderState {
             tables,
+            absent: Mutex::default(),
             database: self.clone(),
             alive: Arc::default(),
         });
@@ -278,6 +282,8 @@ impl Database {
 
 struct ReaderState {
     tables: ReadTables,
+    /// Never held while the disk is read.
+    absent: Mutex<Absent>,
     database: Arc<Database>,
     /// Dropped after the tables, and so after redb has let their blocks go.
     alive: Arc<()>,
@@ -301,6 +307,27 @@ impl Reader {
             .tables
             .get(key)
             .map_err(|error| self.database().error(error))
+    }
+
+    /// Whether an earlier [`look_up`](Self::look_up) has shown that the file lacks this key. Does not block.
+    pub(super) fn lacks(&self, key: &[u8]) -> bool {
+        lock(&self.0.absent).contains(key)
+    }
+
+    /// Like [`get`](Self::get), and remembers how far the file has no rows after a key that it lacks. `end` follows all keys.
+    pub(super) fn look_up(&self, key: &Bytes, end: Bytes) -> io::Result<Option<Value>> {
+        if self.lacks(key) {
+            return Ok(None);
+        }
+        let found = self.get(key)?;
+        if found.is_none() && !lock(&self.0.absent).is_full() {
+            let mut range = key.clone()..end;
+            if let Some(next) = self.range(&range, Detail::Nothing)?.next() {
+                range.end = next?.0;
+            }
+            lock(&self.0.absent).insert(range);
+        }
+        Ok(found)
     }
 
     pub(super) fn range<'a>(

@@ -92,8 +92,10 @@ pub(super) fn read(
 
 /// The pieces during a commit.
 pub(super) struct Pieces<'t> {
-    pub(super) table: Table<'t, u64, &'static [u8]>,
+    table: Table<'t, u64, &'static [u8]>,
     gaps: Table<'t, (u16, u64), ()>,
+    /// The shared row that was changed last. It is not written yet, and its gap is not listed. Neighbouring keys mostly use the same one.
+    current: Option<(u64, Vec<u8>)>,
     pub(super) ids: Ids,
 }
 
@@ -102,6 +104,7 @@ impl<'t> Pieces<'t> {
         Ok(Self {
             table: transaction.open_table(PIECES)?,
             gaps: transaction.open_table(GAPS)?,
+            current: None,
             ids,
         })
     }
@@ -135,7 +138,7 @@ impl<'t> Pieces<'t> {
             row.extend(size.to_le_bytes());
             row.extend_from_slice(&rest[..size.into()]);
             rest = &rest[size.into()..];
-            self.put_shared(id, row)?;
+            self.current = Some((id, row));
             placed.push((id, slot));
         }
         Ok(Pointer {
@@ -154,13 +157,29 @@ impl<'t> Pieces<'t> {
         for &(id, slot) in &pointer.fragments {
             let row = self.take_shared(id)?;
             let others = Vec::from_iter(fragments(&row).filter(|fragment| fragment[0] != slot));
-            self.put_shared(id, others.concat())?;
+            self.current = Some((id, others.concat()));
         }
         Ok(())
     }
 
-    /// The row with the smallest gap that fits, or else with the largest that is worth a split.
-    fn find_gap(&self, len: usize) -> Result<Option<u64>> {
+    /// Returns the table with all changes so far. The commit needs that too.
+    pub(super) fn flush(&mut self) -> Result<&Table<'t, u64, &'static [u8]>> {
+        if let Some((id, row)) = self.current.take() {
+            self.put_shared(id, row)?;
+        }
+        Ok(&self.table)
+    }
+
+    /// The current row if it has room, or the row with the smallest gap that fits, or else with the largest that is worth a split.
+    fn find_gap(&mut self, len: usize) -> Result<Option<u64>> {
+        if let Some((id, row)) = &self.current
+            && *id >= self.ids.first_open
+            && !row.is_empty()
+            && usize::from(gap(row.len())) >= len
+        {
+            return Ok(Some(*id));
+        }
+        self.flush()?;
         let found = match self.gaps.range((len as u16, 0)..)?.next() {
             None => self.gaps.range((MIN_SPLIT_BYTES as u16, 0)..)?.next_back(),
             fitting => fitting,
@@ -170,7 +189,15 @@ impl<'t> Pieces<'t> {
 
     /// Returns a shared row without its padding, and unlists its gap.
     fn take_shared(&mut self, id: u64) -> Result<Vec<u8>> {
-        let mut row = self.table.get(id)?.ok_or_else(malformed)?.value().to_vec();
+        if let Some((_, row)) = self.current.take_if(|(current, _)| *current == id) {
+            return Ok(row);
+        }
+        let mut row = self
+            .flush()?
+            .get(id)?
+            .ok_or_else(malformed)?
+            .value()
+            .to_vec();
         row.truncate(fragments(&row).map(<[u8]>::len).sum());
         self.gaps.remove((gap(row.len()), id))?;
         Ok(row)

@@ -204,7 +204,7 @@ impl<'t> WriteTables<'t> {
         let value = stored.load(
             &key,
             Detail::Whole,
-            self.pieces.as_ref().map(|pieces| &pieces.table),
+            self.pieces.as_mut().map(Pieces::flush).transpose()?,
         )?;
         remove_pieces(&mut self.pieces, &stored)?;
         self.layout.unmoved = Some([&key[..], &[0]].concat().into());
@@ -214,9 +214,10 @@ impl<'t> WriteTables<'t> {
 
     /// Stores the layout and returns it, unless the file has format 1.
     pub(super) fn close(mut self) -> Result<Option<Layout>> {
-        let Some(pieces) = &self.pieces else {
+        let Some(pieces) = &mut self.pieces else {
             return Ok(None);
         };
+        pieces.flush()?;
         self.layout.ids = pieces.ids;
         let encoded =
             postcard::to_extend(&self.layout, Vec::new()).expect("plain data always encodes");

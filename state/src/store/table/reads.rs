@@ -92,6 +92,7 @@ impl Table {
         let in_memory = |(shard, key): (ShardId, &Bytes)| {
             let key = keys::row(shard, key);
             let found = self.top.get(&key).or_else(|| self.base.frozen.get(&key));
+            let found = found.or_else(|| self.base.disk.as_ref()?.lacks(&key).then_some(None));
             (key, found)
         };
         let found: Vec<_> = rows.map(in_memory).collect();
@@ -99,7 +100,7 @@ impl Table {
         let disk = self.base.disk.as_ref().filter(|_| is_missing).cloned();
         Read::new(disk.is_some(), move || {
             let complete = |(key, found): (Bytes, _)| match (found, &disk) {
-                (None, Some(disk)) => disk.get(&key).map(|value| (key, value)),
+                (None, Some(disk)) => disk.look_up(&key, keys::END).map(|value| (key, value)),
                 (found, _) => Ok((key, Option::flatten(found))),
             };
             found.into_iter().map(complete).collect()

@@ -188,6 +188,31 @@ fn d11_an_entry_is_applied_inline_only_if_nothing_can_block() {
 }
 
 #[test]
+fn d11_new_keys_in_a_range_that_the_file_lacks_need_no_read() {
+    let replica = Replica::open(&SimDisk::new()).unwrap();
+    let row = |key: &'static str| (key.into(), Some(vec![1]));
+    // Whether the load blocks, and whether it finds a row.
+    let load = |key: &'static str| {
+        let read = lock(&replica.0.0.table).load(&[(SHARDS[0], key.into())]);
+        (read.blocks, read.finish().unwrap()[0].is_some())
+    };
+    replica.put(["a", "m"].map(row));
+    replica.checkpoint().unwrap();
+    replica.put([row("c")]);
+    assert_eq!(
+        ["c", "d", "l"].map(load),
+        [(false, true), (false, false), (false, false)]
+    );
+    assert_eq!(
+        ["a", "b", "m"].map(load),
+        [(true, true), (true, false), (true, true)]
+    );
+    assert_eq!(["n", "z"].map(load), [(true, false), (false, false)]);
+    replica.checkpoint().unwrap();
+    assert_eq!(load("c"), (true, true));
+}
+
+#[test]
 fn repeated_scans_find_the_same_due_records_as_a_table_in_memory() {
     let replicas = [Replica::on(&SimDisk::new(), 60), Replica::in_memory(60)];
     let begin = |number: u64| {
