@@ -13,6 +13,8 @@ const BACKUP: Bound = Bound::linear(4 << 20, 512);
 /// export, `b` for a backup, `p` for a password or service file, and `u` for what follows the password in the URL of a store.
 ///
 /// For collections: `v` for a row's value, `m` for a durable message, `k` for a key in a store, and `i` for the id of an event.
+///
+/// For periods of receipts: `D` for a directory, `S` for a summary, and `R` for a receipt.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -31,6 +33,9 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'k', rest @ ..] => round_trip(fuzzing::reencode_key, rest).is_some(),
         [b't', rest @ ..] => round_trip(fuzzing::reencode_term, rest).is_some(),
         [b'x', rest @ ..] => round_trip(fuzzing::reencode_catalog, rest).is_some(),
+        [b'D', rest @ ..] => round_trip(fuzzing::reencode_directory, rest).is_some(),
+        [b'S', rest @ ..] => round_trip(fuzzing::reencode_summary, rest).is_some(),
+        [b'R', rest @ ..] => round_trip(fuzzing::reencode_receipt, rest).is_some(),
         [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
         [b'c', rest @ ..] => round_trip(fuzzing::reencode_call, rest).is_some(),
         [b'h', rest @ ..] => round_trip(fuzzing::reencode_response, rest).is_some(),

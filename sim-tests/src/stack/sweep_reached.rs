@@ -105,6 +105,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills with a disk that hangs",
     "drills with a node that is cut off from the store",
     "drills with a clock that is ahead",
+    "drills in which receipts expire",
     "settled clusters with entities that lost a node",
     "disks that hung",
     "zones lost",

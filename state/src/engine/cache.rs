@@ -33,7 +33,7 @@ pub(crate) fn cutoff(mut records: Vec<(Time, usize)>, used: usize, budget: usize
     )
 }
 
-fn is_evictable(slot: &Slot, batches: &Batches) -> bool {
+pub(super) fn is_evictable(slot: &Slot, batches: &Batches) -> bool {
     !slot.is_in_use() && (batches.is_durable(slot.batch) || mutated(Mutant::EvictsUnsaved))
 }
 

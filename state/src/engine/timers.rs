@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Subject, Timer};
 use crate::format::repeat::Repetition;
 use crate::later;
@@ -14,7 +15,7 @@ use crate::types::error::Error;
 
 /// The wait after a handler's first failure, and after a scan or a record could not be processed.
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// The least time for which a retry is deferred while too many others wait.
 const DEFERRAL: Duration = Duration::from_secs(10);
 
@@ -196,6 +197,14 @@ impl Shard {
         now: Now,
     ) -> Result<Option<String>, Reset> {
         let slot = self.held(hold)?;
+        if hold.key.key_type() == Some(KeyType::Period) {
+            return Ok(self.sweep_periods(now));
+        }
+        // The receipt has moved into a period since the scan.
+        if slot.place.is_some() {
+            self.append(vec![Change::new(hold.key.0.clone(), None, None)]);
+            return Ok(None);
+        }
         if let Some((value, reason)) = slot.corrupt.as_deref().cloned() {
             let (key, due_ms) = (slot.stored_key(&hold.key), later(now.wall_ms, MAX_BACKOFF));
             self.append(vec![Change::new(key.0, Some(value), Some(due_ms))]);

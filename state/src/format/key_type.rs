@@ -27,7 +27,7 @@ macro_rules! key_types {
 key_types! {
     /// An entity's record, or only its state if the record is split.
     Entity = 0,
-    /// The receipt of an idempotency key.
+    /// The receipt of an idempotency key, as a single record.
     IdempotencyKey = 1,
     /// A reply that is too large for its entity's record.
     Reply = 2,
@@ -51,6 +51,8 @@ key_types! {
     Catalog = 11,
     /// A job that sleeps or waits for a signal. Kept apart, so that the surveys of the backlog do not read it.
     Waiting = 13,
+    /// The receipts of idempotency keys, by period. These keys are numbered within their shard, so no backup has them.
+    Period = 14,
 }
 
 impl KeyType {
@@ -59,7 +61,9 @@ impl KeyType {
         use KeyType::*;
         match self {
             Rest | Arrival | Inbox | Job | Waiting => true,
-            Entity | IdempotencyKey | Reply | Row | Garbage | Term | Mark | Catalog => false,
+            Entity | IdempotencyKey | Reply | Row | Garbage | Term | Mark | Catalog | Period => {
+                false
+            }
         }
     }
 }
@@ -74,7 +78,7 @@ mod tests {
             (0..=u8::MAX).filter_map(|byte| Some(format!("{byte} {:?}", KeyType::of(&[byte])?)));
         assert_eq!(
             Vec::from_iter(known).join(", "),
-            "0 Entity, 1 IdempotencyKey, 2 Reply, 3 Rest, 4 Arrival, 5 Inbox, 6 Job, 7 Row, 8 Garbage, 9 Term, 10 Mark, 11 Catalog, 13 Waiting"
+            "0 Entity, 1 IdempotencyKey, 2 Reply, 3 Rest, 4 Arrival, 5 Inbox, 6 Job, 7 Row, 8 Garbage, 9 Term, 10 Mark, 11 Catalog, 13 Waiting, 14 Period"
         );
     }
 }

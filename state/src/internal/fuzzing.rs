@@ -5,7 +5,8 @@
 
 use crate::format::head::StoredMessage;
 use crate::format::index::{Catalog, IndexId};
-use crate::format::record::{Record, RecordKey, State};
+use crate::format::periods::{self, PeriodKey, Place, StoredReceipt, Summary};
+use crate::format::record::{Record, RecordKey, State, budgeted_bytes};
 use crate::format::steps::{Progress, parse_unread};
 use crate::operator::export::Exported;
 use crate::types::position::Position;
@@ -62,6 +63,27 @@ pub fn reencode_catalog(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut record = Record::default();
     record.content.state = Some(Catalog::decode(bytes).ok()?.to_state());
     Some(record.encode()?.into())
+}
+
+/// The directory of a shard's periods of receipts.
+pub fn reencode_directory(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(periods::encode_directory(periods::decode_directory(bytes)?).into())
+}
+
+/// The summary of a period.
+pub fn reencode_summary(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(Summary::decode(bytes)?.encode().into())
+}
+
+/// A receipt in a period.
+pub fn reencode_receipt(bytes: &[u8]) -> Option<Vec<u8>> {
+    let row = PeriodKey::Receipt(Place::FIRST).change(Some(bytes.to_vec().into()));
+    let budgeted = budgeted_bytes(&row.key, bytes);
+    let single = periods::portable(row)?;
+    assert_eq!(budgeted, budgeted_bytes(&single.key, &single.value?));
+    let receipt = StoredReceipt::decode(bytes)?;
+    std::hint::black_box(receipt.entity());
+    Some(receipt.encode().into())
 }
 
 /// A `Last-Event-ID`.

@@ -13,6 +13,7 @@ use super::parts::{Address, line};
 use crate::api::client::EntityClient;
 use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES};
+use crate::format::periods::StoredReceipt;
 use crate::format::record::{Record, RecordKey};
 use crate::store::batch::row_bytes;
 use crate::types::error::Error;
@@ -93,6 +94,14 @@ impl Tally {
                 Some(entity) => self.keys.entry(entity).or_default().receipt_bytes += bytes,
                 None => self.deleted_bytes += bytes,
             },
+            // The other rows of periods belong to no key, and hold nothing that was deleted.
+            Some(Period) => {
+                if let Some(entity) =
+                    StoredReceipt::in_row(&key.0, value).and_then(|row| row.entity())
+                {
+                    self.keys.entry(entity).or_default().receipt_bytes += bytes;
+                }
+            }
             Some(Entity) if key.as_entity().is_some() => {
                 self.add_record(key.clone(), key, value, bytes)
             }

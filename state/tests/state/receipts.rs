@@ -1,12 +1,18 @@
-//! Rule E12.
+//! Rules E12 and E34 to E36.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
+use funk::ShardId;
+use funk::versions::VersionRange;
+use funk_state::backup::{IfNotEmpty, verify};
+use funk_state::store::{SimulatedStore, Store};
 use funk_state::{EntityClient, ErrorKind};
 
 use crate::counter::Step::*;
-use crate::counter::{Run, sleep};
-use crate::world::{Mishap, TIMEOUT, World, counters, simulate};
+use crate::counter::{Run, ms, sleep};
+use crate::world::{Mishap, TIMEOUT, Tap, World, counters, simulate, until};
 
 #[test]
 fn e12_replies_never_fill_the_store_and_no_request_runs_twice() {
@@ -92,5 +98,118 @@ fn e12_a_failure_has_a_receipt_only_if_it_has_kept_changes() {
             [world.get("k").await.value, world.get("runs").await.value],
             [1, 2]
         );
+    });
+}
+
+/// Sends or repeats requests. Each must get its own number as the counter's value.
+async fn count(world: &World, key: &'static str, numbers: Range<u64>) {
+    for number in numbers {
+        let add = world.client.ask(key, Run(vec![Add])).deadline(ms(10_000));
+        let counter = add.idempotency_key(number.to_string()).await;
+        assert_eq!(counter.unwrap().unwrap().value, number);
+    }
+}
+
+fn shard_of(key: &str) -> ShardId {
+    funk::key::shard_of(key.as_bytes(), World::SHARDS)
+}
+
+#[test]
+fn e34_receipts_are_found_through_an_upgrade_and_takeovers_in_a_store_without_rows() {
+    simulate(async {
+        let mut tap = Tap::default();
+        tap.lacks_rows = true;
+        let store = tap.clone();
+        let types = async || {
+            let keys = tap.list(shard_of("k"), b"", 1_000).await.unwrap();
+            BTreeSet::from_iter(keys.iter().map(|key| key[0]))
+        };
+        let mut world = World::new(move |_| Some(counters().store(store.clone())));
+        world.describe = Box::new(|_, builder| {
+            builder.versions(VersionRange {
+                newest: 6,
+                ..VersionRange::SPOKEN
+            })
+        });
+        world.start_all().await;
+        world.describe = Box::new(|_, builder| builder);
+        for n in 1..=3 {
+            count(&world, "k", 1..3 * u64::from(n)).await;
+            assert_eq!(types().await, [0, 1].into(), "an old node knows no periods");
+            world.stop(n).await;
+            world.start(n).await;
+            world.settle().await;
+        }
+        until(async || {
+            world
+                .nodes
+                .values()
+                .all(|node| node.cluster.cluster_version() > 6)
+        })
+        .await;
+        count(&world, "k", 1..150).await;
+        assert_eq!(types().await, [0, 1, 14].into());
+        for (is_applied, number) in [(true, 150), (false, 151)] {
+            tap.plan(Mishap::Overtaken { is_applied });
+            count(&world, "k", number..number + 1).await;
+        }
+        world.stop(world.owner("k")).await;
+        count(&world, "k", 1..155).await;
+    });
+}
+
+#[test]
+fn e35_a_period_stays_until_its_last_receipt_expires() {
+    simulate(async {
+        let mut world = World::with(|| counters().keep_idempotency_keys(ms(40_000))).await;
+        // Periods last 10 s. Each repeat comes 2 s before its receipt expires.
+        for number in 1..=26 {
+            if number <= 7 {
+                count(&world, "k", number..number + 1).await;
+            } else if number >= 20 {
+                count(&world, "k", number - 19..number - 18).await;
+            }
+            sleep(2_000).await;
+        }
+        // An owner that has served no request deletes the rest.
+        count(&world, "k", 8..9).await;
+        world.stop(world.owner("k")).await;
+        world.get("k").await;
+        let space = async || world.client.usage(shard_of("k")).await.unwrap().keys[0].space;
+        assert!(space().await.receipt_bytes > 0);
+        while space().await.receipt_bytes > 0 {
+            sleep(1_000).await;
+        }
+    });
+}
+
+#[test]
+fn e36_receipts_are_restored_into_any_number_of_shards() {
+    const KEYS: [&str; 3] = ["a", "b", "c"];
+    simulate(async {
+        let old = World::with(counters).await;
+        for key in KEYS {
+            count(&old, key, 1..21).await;
+        }
+        let mut file = old.back_up().await;
+        let store = SimulatedStore::default();
+        for (shards, store, end) in [(1, Some(&store), 21), (17, None, 26)] {
+            assert_eq!(verify(&file[..]).unwrap().records, 3 * end);
+            let mut new = old.beside();
+            new.use_store(store);
+            new.describe = Box::new(move |_, builder| builder.shards(shards));
+            new.restart().await;
+            // The restore replaces these, and what their owner knows of them.
+            count(&new, "d", 1..3).await;
+            new.restore(&file, IfNotEmpty::Replace).await.unwrap();
+            for key in KEYS {
+                count(&new, key, end..end + 5).await;
+                count(&new, key, 1..end + 5).await;
+            }
+            file = new.back_up().await;
+            count(&new, "d", 1..3).await;
+            assert_eq!(new.get("d").await.value, 2);
+            new.stop_all().await;
+        }
     });
 }

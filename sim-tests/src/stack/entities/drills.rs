@@ -44,6 +44,8 @@ pub enum Drill {
     RestoreInterrupted,
     /// One wall clock steps an hour ahead; no repeated request runs twice
     ClockAhead,
+    /// All wall clocks step past the expiry of some receipts; the others are still found, and all are deleted in the end
+    ReceiptsExpire,
 }
 
 impl World {
@@ -102,6 +104,7 @@ impl World {
                     format!("counters start again in an empty store: {values:?}")
                 })
             }
+            Drill::ReceiptsExpire => self.expire_receipts(),
             Drill::ClockAhead => {
                 let at = self.owning_follower()?;
                 let offset = self.plan.nodes[at].wall + Duration::from_secs(3_600);

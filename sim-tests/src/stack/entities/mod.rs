@@ -7,6 +7,7 @@ mod handlers;
 mod plan;
 mod probes;
 mod proxied;
+mod receipts;
 mod repairs;
 mod rooms;
 mod settled;

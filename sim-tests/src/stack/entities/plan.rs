@@ -190,6 +190,8 @@ impl Plan {
             .into_iter()
             .find(|(_, probability)| random.chance(*probability));
         let drill = drill.or(drawn.map(|(drill, _)| drill));
+        // Not drawn, so that other seeds keep their plans.
+        let drill = drill.or((seed % SHOP_PERIOD >= 29).then_some(Drill::ReceiptsExpire));
         let count = match drill {
             Some(Drill::ZoneOfFourLost) => 4,
             Some(Drill::ZoneLost) => random.pick(&[3, 3, 5]),

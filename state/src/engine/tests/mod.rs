@@ -1,8 +1,10 @@
 //! The engine without a runtime.
 
 #[cfg(debug_assertions)]
+mod inbox;
 mod invariants;
 mod model;
+mod receipts;
 mod rows;
 mod schedule;
 

@@ -267,6 +267,7 @@ impl World {
             }
             Output::News => {}
             Output::Commit => self.must_commit = true,
+            Output::Search(_) => unreachable!("this model has no idempotency keys"),
             Output::Load(load) => self
                 .loads
                 .insert(0, (load.clone(), self.store.load(&load.key))),

@@ -6,6 +6,7 @@
 //! | [`check`] | one check of the store, and changes of its control record |
 //! | [`operations`] | suspensions, backups and restores |
 
+mod backup;
 mod check;
 pub(super) mod operations;
 
@@ -116,6 +117,7 @@ impl Standing {
 struct Backup {
     id: u64,
     snapshot: Arc<dyn Snapshot>,
+    pages: Arc<backup::Pages>,
     used_at: Time,
 }
 

@@ -275,6 +275,7 @@ impl Operations {
         backups.push(Backup {
             id,
             snapshot,
+            pages: Arc::default(),
             used_at: cluster.environment().now(),
         });
         let suspension = match record.mode {
@@ -300,25 +301,22 @@ impl Operations {
             lock(&self.custody.backups).retain(|backup| backup.id != id);
             return Ok(Vec::new());
         };
-        let snapshot = lock(&self.custody.backups)
+        let backup = lock(&self.custody.backups)
             .iter_mut()
             .find(|backup| backup.id == id)
             .map(|backup| {
                 backup.used_at = self.node.environment().now();
-                backup.snapshot.clone()
+                (backup.snapshot.clone(), backup.pages.clone())
             });
-        let mut snapshot = snapshot.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
+        let (mut snapshot, pages) = backup.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
         if mutated(Mutant::BackupWithoutSnapshot) {
             snapshot = self
                 .ask_store(self.gateway.control()?.snapshot())
                 .await?
                 .into();
         }
-        let mut rows = self
-            .ask_store(snapshot.page(after, bytes.clamp(1, MAX_COMMIT_BYTES)))
-            .await?;
-        rows.retain(|(shard, _)| *shard != SHARD);
-        Ok(rows)
+        let page = pages.read(&*snapshot, after, bytes.clamp(1, MAX_COMMIT_BYTES));
+        self.ask_store(page).await
     }
 
     /// Fails unless all nodes have protocol version 6. A cluster that has just been formed or upgraded needs a moment to switch.

@@ -63,6 +63,12 @@ impl Gateway {
         self.check_workflows().is_ok()
     }
 
+    /// Whether all nodes look for receipts in periods (rule E34), which came with the same version. Any store can hold them.
+    pub(crate) fn has_periods(&self) -> bool {
+        let cluster = self.node.cluster();
+        cluster.is_ok_and(|cluster| cluster.cluster_version() >= since::WORKFLOWS)
+    }
+
     /// Fails unless the store and all nodes have indexes.
     pub(crate) fn check_indexes(&self) -> Result<(), Error> {
         if !self.store.has_indexes() {

@@ -41,7 +41,7 @@ fn needs_barrier(key_type: KeyType) -> bool {
         // Other shards write these too, but operators only measure them.
         Term | Mark => false,
         Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Row | Garbage
-        | Catalog => false,
+        | Catalog | Period => false,
     }
 }
 
@@ -62,6 +62,10 @@ impl Inspector {
     ) -> Result<Bytes, Error> {
         match call {
             Inspect::Scan(range) => Ok(encode(&self.first_rows(owned, range).await?)),
+            Inspect::Keys(kind, after) => {
+                Ok(encode(&self.keys(owned, kind.as_deref(), after).await?))
+            }
+            Inspect::Kinds => Ok(encode(&self.kinds.names())),
             Inspect::Jobs(range) => {
                 let (rows, rest) = self.first_rows(owned, range).await?;
                 let jobs = rows.into_iter().map(|row| self.report_job(owned, row));

@@ -5,13 +5,17 @@ use funk::OwnedShard;
 
 use super::Inspector;
 use crate::engine::Access;
+use crate::engine::rows::Row;
 use crate::format::key_type::KeyType;
+use crate::format::keys::{prefixed, successor};
 use crate::format::record::{Content, Record, RecordKey};
+use crate::shell::records::reads::Layers;
 use crate::shell::transaction::{Commit, Transaction};
+use crate::store::Scan;
 use crate::types::error::Error;
 use crate::wire::{Page, StoredContent};
 
-/// So many of the largest records fit in memory easily.
+/// In a store without scans. So many of the largest records fit in memory easily.
 const KEYS_PER_PAGE: usize = 64;
 /// Half of what a response may have.
 const PAGE_BYTES: usize = 4 << 20;
@@ -26,7 +30,7 @@ fn starts_exported_entity(key: &RecordKey) -> bool {
         // An import derives these from the entity's head.
         Some(Job | Waiting | Term | Mark) => false,
         // Only a backup has these.
-        Some(IdempotencyKey | Reply | Garbage | Catalog) | None => false,
+        Some(IdempotencyKey | Reply | Garbage | Catalog | Period) | None => false,
     }
 }
 
@@ -67,12 +71,91 @@ impl Inspector {
         Ok(response)
     }
 
-    /// Reads from the store, which has everything that was acknowledged, and leaves the loaded entities alone.
     pub(crate) async fn page(&self, owned: OwnedShard, after: Bytes) -> Result<Page, Error> {
+        self.page_of(owned, None, after).await
+    }
+
+    /// A page without the contents. They are read anyway, because a deleted or expired entity may still have a record.
+    pub(super) async fn keys(
+        &self,
+        owned: OwnedShard,
+        kind: Option<&str>,
+        after: Bytes,
+    ) -> Result<Page, Error> {
+        let mut page = self.page_of(owned, kind, after).await?;
+        for content in page.entities.iter_mut().flat_map(|(_, content)| content) {
+            *content = Content::default();
+        }
+        Ok(page)
+    }
+
+    /// Reads from the store, which has everything that was acknowledged, and leaves the loaded entities alone.
+    async fn page_of(
+        &self,
+        owned: OwnedShard,
+        kind: Option<&str>,
+        after: Bytes,
+    ) -> Result<Page, Error> {
         // A copy of the log is complete only after the claim, which any access waits for. No kind has the empty name.
         self.records
             .hold(owned, &RecordKey::entity("", b"")?, Access::Lock)
             .await?;
+        let (rows, next) = match self.gateway.store.has_rows() {
+            true => self.scan_records(owned, kind, after).await?,
+            false => self.load_records(owned, after).await?,
+        };
+        let (mut page, mut bytes, now_ms) = (Page::default(), 0, self.node.now_ms());
+        for (key, value) in rows {
+            if bytes > PAGE_BYTES {
+                return Ok(page);
+            }
+            page.next = Some(key.clone());
+            bytes += value.len();
+            let key = RecordKey(key);
+            let content = self.stored_content(owned, &key, &value).await?;
+            if !content
+                .as_ref()
+                .is_ok_and(|content| content.is_empty() || content.is_expired(now_ms))
+            {
+                page.entities.push((key, content));
+            }
+        }
+        Ok(Page { next, ..page })
+    }
+
+    /// The next records of entities, and the key after which more may follow.
+    async fn scan_records(
+        &self,
+        owned: OwnedShard,
+        kind: Option<&str>,
+        after: Bytes,
+    ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
+        let mut range = prefixed(match kind {
+            Some(kind) => RecordKey::checked(kind, b"")?.0,
+            None => vec![KeyType::Entity as u8].into(),
+        });
+        range.start = range.start.max(successor(&after));
+        if range.is_empty() {
+            return Ok(Default::default());
+        }
+        let mut scan = Scan::new(owned.shard, range, usize::MAX);
+        let rows = self
+            .records
+            .read_step(owned, &mut scan, Layers::default())
+            .await?;
+        let next = rows
+            .last()
+            .filter(|_| !scan.range.is_empty())
+            .map(|(key, _)| key.clone());
+        Ok((rows, next))
+    }
+
+    /// The same for a store without scans, and for all kinds.
+    async fn load_records(
+        &self,
+        owned: OwnedShard,
+        after: Bytes,
+    ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
         let listed = self
             .gateway
             .request(self.gateway.store.list(owned.shard, &after, KEYS_PER_PAGE))
@@ -86,35 +169,20 @@ impl Inspector {
             .take_while(starts_exported_entity)
             .map(|key| (owned.shard, key.0))
             .collect();
-        let (mut page, mut bytes) = (Page::default(), 0);
         if keys.is_empty() {
-            return Ok(page);
+            return Ok(Default::default());
         }
         let values = self
             .gateway
             .request(self.gateway.store.load(&keys))
             .await
             .map_err(|_| self.custody.unavailable())?;
-        let is_last = keys.len() < KEYS_PER_PAGE;
-        for ((_, key), value) in keys.into_iter().zip(values) {
-            if bytes > PAGE_BYTES {
-                return Ok(page);
-            }
-            page.next = Some(key.clone());
-            bytes += value.as_ref().map_or(0, Bytes::len);
-            let (key, Some(value)) = (RecordKey(key), value) else {
-                continue;
-            };
-            let content = self.stored_content(owned, &key, &value).await?;
-            if !content
-                .as_ref()
-                .is_ok_and(|content| content.is_empty() || content.is_expired(self.node.now_ms()))
-            {
-                page.entities.push((key, content));
-            }
-        }
-        page.next.take_if(|_| is_last);
-        Ok(page)
+        let next = keys.get(KEYS_PER_PAGE - 1).map(|(_, key)| key.clone());
+        let rows = keys
+            .into_iter()
+            .zip(values)
+            .filter_map(|((_, key), value)| Some((key, value?)));
+        Ok((rows.collect(), next))
     }
 
     /// The content of a stored record, or why it cannot be read.

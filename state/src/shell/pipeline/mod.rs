@@ -2,6 +2,7 @@
 
 mod commits;
 mod scans;
+mod searches;
 mod wakeups;
 
 use std::sync::Arc;

@@ -10,6 +10,7 @@ use tokio::task::coop::consume_budget;
 
 use super::Shards;
 use crate::engine::cache::{self, OVERDRAFT_BYTES};
+use crate::engine::receipts::MAX_RECEIPTS_IN_PERIODS;
 
 const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
 const LOCAL_STORE_BUDGET_BYTES: usize = 64 << 20;
@@ -24,6 +25,8 @@ pub(crate) struct Memory {
     most: usize,
     records: AtomicUsize,
     bytes: AtomicUsize,
+    /// How many receipts the shards have in periods.
+    receipts: AtomicUsize,
     exceeded: Notify,
 }
 
@@ -61,6 +64,16 @@ impl Memory {
         if self.is_exceeded() {
             self.exceeded.notify_one();
         }
+    }
+
+    pub(super) fn change_receipts(&self, old: usize, new: usize) {
+        if old != new {
+            self.receipts.fetch_add(new.wrapping_sub(old), Relaxed);
+        }
+    }
+
+    pub(crate) fn has_room_for_receipts(&self) -> bool {
+        self.receipts.load(Relaxed) < MAX_RECEIPTS_IN_PERIODS
     }
 
     fn is_exceeded(&self) -> bool {
