@@ -62,6 +62,9 @@ struct Arguments {
     /// Also put three nodes under load for this long
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u64).range(1..))]
     load: Option<u64>,
+    /// Shorten each of the twenty minutes of keyed writes to this, and keep receipts for ten of them; the page is not written
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(3..60))]
+    keyed_minute: Option<u64>,
     #[command(subcommand)]
     role: Option<Role>,
 }
@@ -90,13 +93,17 @@ enum Part {
     Entities,
     /// Pages of an index among a million entities, and writes with and without an index
     Indexes,
+    /// `funk state list` of a million entities, beside their backup
+    Listing,
     /// A million entities and 100,000 timers; measured only if it is named
     ManyEntities,
     /// A counter with the TypeScript SDK, beside PostgreSQL
     Node,
+    /// Workflows beside DBOS and Restate, and waking a job with many steps; needs Node 22
+    Workflows,
     /// The packets, system calls and sleeps of one request, counted with perf
     Counts,
-    /// Fifteen minutes of writes with idempotency keys, of which none may fail
+    /// Twenty minutes of writes with idempotency keys, of which none may fail
     Keyed,
     Failover,
     Rollout,
@@ -131,10 +138,12 @@ impl Arguments {
             Part::Proposals => proposals::run(bench).await,
             Part::Entities => entities::run(bench).await,
             Part::Indexes => entities::run_indexes(bench).await,
+            Part::Listing => entities::run_listing(bench).await,
             Part::WaitingJobs => entities::run_waiting_jobs(bench).await,
             Part::Node => entities::run_node(bench).await,
+            Part::Workflows => entities::run_workflows(bench).await,
             Part::Counts => entities::run_counts(bench).await,
-            Part::Keyed => entities::run_keyed(bench).await,
+            Part::Keyed => entities::run_keyed(bench, self.keyed_minute).await,
             Part::Failover => failover::run(bench).await,
             Part::Rollout => rollout::run(bench).await,
             Part::Idle => idle::run(bench).await,
@@ -169,7 +178,7 @@ impl Arguments {
         if self.only.is_empty() && self.words.is_empty() {
             bench.table(overview::table(&bench));
         }
-        if self.words.is_empty() {
+        if self.words.is_empty() && self.keyed_minute.is_none() {
             page::write(
                 &bench,
                 self.only.is_empty() && !self.overview && failed.is_empty(),

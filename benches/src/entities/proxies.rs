@@ -29,8 +29,8 @@ const TABLE: &str = "CREATE TABLE counters (key text PRIMARY KEY, n bigint); INS
 pub(super) const WRITER: &str = r#"if ($request_method = POST) {
     add_header funk-changes '[{"method":"PUT","path":"","text":"$request_id"}]'; return 204; } return 204;"#;
 const TURN: Duration = Duration::from_secs(1);
-/// Until Node has compiled the program.
-const WARM_UP: Duration = Duration::from_secs(5);
+/// Node has compiled the program after so many requests to each of its processes.
+const WARM_UP_REQUESTS: u64 = 10_000;
 
 /// Processes that serve the same over HTTP.
 pub(super) struct Servers {
@@ -81,6 +81,17 @@ impl Servers {
         upstreams: &[SocketAddr],
         delivery: &str,
     ) -> Result<Arc<Self>, Failure> {
+        Self::proxies_with(bench, folder, upstreams, delivery, "--state log").await
+    }
+
+    /// The same with these flags for the state.
+    pub(super) async fn proxies_with(
+        bench: &Bench,
+        folder: &Folder,
+        upstreams: &[SocketAddr],
+        delivery: &str,
+        state: &str,
+    ) -> Result<Arc<Self>, Failure> {
         let funk = program(bench).await?;
         let start = |node: usize, addrs: &[SocketAddr]| {
             let (addr, upstream) = (addrs[node], upstreams[node]);
@@ -91,7 +102,7 @@ impl Servers {
                 .arg(format!("--route=/counters state={delivery}"));
             command.args(addrs.iter().map(|seed| format!("--join={seed}")));
             let flags = format!(
-                "--key path:1 --state log --upstream http://{upstream} --name n{node} --data-dir n{node} --listen {addr} --http {addr} \
+                "--key path:1 {state} --upstream http://{upstream} --name n{node} --data-dir n{node} --listen {addr} --http {addr} \
                  --bootstrap-expect {}",
                 addrs.len()
             );
@@ -153,6 +164,14 @@ impl Servers {
         turn(&increment, clients, keys, duration).await
     }
 
+    async fn warm_up(self: &Arc<Self>, bench: &Bench) -> Result<(), Failure> {
+        let wanted = WARM_UP_REQUESTS * self.addrs.len() as u64;
+        while self.increments.load(Relaxed) < wanted && !bench.is_quick() {
+            self.increment(IN_FLIGHT, KEYS, TURN).await?;
+        }
+        Ok(())
+    }
+
     async fn check_total(&self) -> Result<(), Failure> {
         let mut total = 0;
         for key in 0..KEYS {
@@ -162,6 +181,11 @@ impl Servers {
             sent if sent == total => Ok(()),
             sent => Err(format!("{sent} increments were counted as {total}").into()),
         }
+    }
+
+    pub(super) fn processor_seconds(&self) -> Result<f64, Failure> {
+        let processes = self.processes.iter();
+        processes.map(|process| Ok(usage(process)?.seconds)).sum()
     }
 
     pub(super) fn megabytes(&self) -> Result<f64, Failure> {
@@ -193,12 +217,12 @@ pub(crate) async fn run_node(bench: &mut Bench) -> Result<(), Failure> {
         Servers::counters(1, Some(&postgres.url())).await?,
         Servers::counters(3, None).await?,
     );
-    rival.increment(IN_FLIGHT, KEYS, WARM_UP).await?;
+    rival.warm_up(bench).await?;
     for delivery in ["inline", "pipelined"] {
         let folder = Folder::new(delivery)?;
         let proxies = Servers::proxies(bench, &folder, &programs.addrs, delivery).await?;
         until(async || proxies.check_total().await).await?;
-        proxies.increment(IN_FLIGHT, KEYS, WARM_UP).await?;
+        proxies.warm_up(bench).await?;
         for (load, clients, keys) in [
             ("64 clients, 1,000 keys", IN_FLIGHT, KEYS),
             ("64 clients, one key", IN_FLIGHT, 1),

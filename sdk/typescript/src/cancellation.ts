@@ -21,6 +21,16 @@ function shutDown(signal: NodeJS.Signals): void {
   if (process.listenerCount(signal) === 0) setTimeout(() => process.kill(process.pid, signal), EXIT_DELAY_MS);
 }
 
+/** Node creates a signal on its first use, which is slow. Most requests only need to know whether they were aborted. */
+export class Controller extends AbortController {
+  isAborted = false;
+
+  override abort(reason?: unknown): void {
+    this.isAborted = true;
+    super.abort(reason);
+  }
+}
+
 const abort = (controller: AbortController, reason: string) => controller.abort(new DOMException(reason, 'AbortError'));
 const CANCELLED = 'the work was cancelled, or has moved to another node';
 
@@ -39,7 +49,7 @@ export function cancelAtShutdown(controller: AbortController, response?: ServerR
 export function cancelWith(response: ServerResponse, controller: AbortController, isJob: boolean): void {
   const closed = () => void (response.writableEnded || abort(controller, CANCELLED));
   if (response.destroyed) return closed();
-  response.once('close', closed);
+  response.on('close', closed);
   if (isJob) response.once('close', cancelAtShutdown(controller, response));
 }
 

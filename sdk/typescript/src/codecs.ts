@@ -44,6 +44,7 @@ function rejectLossy(this: unknown, _name: string, value: unknown): unknown {
 /** Stores plain objects, arrays, strings, finite numbers, booleans and `null`. It is the default codec. */
 export const json = {
   encode(value: unknown): string {
+    if (typeof value === 'string' || Number.isFinite(value)) return JSON.stringify(value);
     const encoded: string | undefined = encodeOrBlame(value, (part) => JSON.stringify(part, rejectLossy));
     if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value, or call delete()`);
     return encoded;

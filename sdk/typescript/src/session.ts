@@ -1,4 +1,5 @@
 import { running } from './calls.js';
+import { Controller } from './cancellation.js';
 import { PlatformError } from './error.js';
 import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 
@@ -19,7 +20,7 @@ function runCallbacks(callbacks: (() => unknown)[]): void {
 export class Session {
   /** What a successful response must carry. */
   headers: Record<string, string> = {};
-  readonly controller = new AbortController();
+  readonly controller = new Controller();
   /** Whether the status of the response has discarded changes. */
   hasDiscarded = false;
   /** Whether the key may be locked. */
@@ -89,6 +90,11 @@ export class Session {
 
   get isInTransaction(): boolean {
     return !this.#isClosed && (this.isLocked || this.hasChanges);
+  }
+
+  /** Whether a commit would have nothing to do, and would succeed. */
+  get isSettled(): boolean {
+    return !this.#isClosed && !this.isInTransaction && !this.#lastCall && this.#afterCommit.length === 0;
   }
 
   /** Await this before each use of `url` outside a request. */
@@ -272,7 +278,7 @@ export class Session {
     const ownsUrl = !this.#isMerged && (!this.begin || !!this.#ready);
     const needsRollback = this.kind === 'outside' ? ownsUrl : this.#hasSentWrites && !this.#isClosed;
     if (!this.#isClosed) this.headers = {};
-    this.isCutOff ||= !this.#isClosed && this.controller.signal.aborted;
+    this.isCutOff ||= !this.#isClosed && this.controller.isAborted;
     this.#isClosed = true;
     this.#take();
     // If this fails, so has the transaction. The handler's own error says more.
@@ -284,7 +290,7 @@ export class Session {
     if (this.isSuspended) return undefined;
     // A rollback may be in flight. If it has failed, so does the request, in the proxy.
     if (this.#isClosed) return this.#lastCall?.catch(() => {});
-    this.isCutOff ||= this.controller.signal.aborted;
+    this.isCutOff ||= this.controller.isAborted;
     if (status < 400 && this.#responders === 0 && this.#updates.size > 0) {
       const closed = Promise.all(this.#updates).then(() => this.close(status));
       return closed.finally(() => (this.#isClosed = true));
