@@ -1,6 +1,6 @@
 //! A shard's changes under one claim, in the order in which they are committed (rules E2, E4 and E5).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use funk::ShardId;
@@ -17,6 +17,8 @@ struct Unsent {
     changes: BTreeMap<Bytes, Change>,
     /// By key, which determines the shard. An entity can change a row of an index several times in one batch.
     deliveries: BTreeMap<Bytes, (ShardId, Change)>,
+    /// Keys that do not exist before this batch, so that it need not delete them (rule E37).
+    created: BTreeSet<Bytes>,
     bytes: usize,
 }
 
@@ -122,6 +124,18 @@ impl Batches {
         self.last()
     }
 
+    /// Whether the batch that takes changes has one of this key.
+    pub(super) fn has_change(&self, key: &Bytes) -> bool {
+        let batch = self.unsent.back();
+        batch.is_some_and(|batch| batch.changes.contains_key(key))
+    }
+
+    /// These keys of the last append do not exist before its batch.
+    pub(super) fn mark_created(&mut self, keys: Vec<Bytes>) {
+        let batch = self.unsent.back_mut().expect("it follows an append");
+        batch.created.extend(keys);
+    }
+
     /// The number of the latest batch.
     pub(super) fn last(&self) -> BatchId {
         BatchId(self.last_sent + self.unsent.len() as u64)
@@ -136,10 +150,12 @@ impl Batches {
         *capacity -= batch.bytes;
         let fence = Fence::new(self.claim.epoch, self.last_sent);
         self.last_sent += 1;
+        let has_effect =
+            |change: &Change| change.value.is_some() || !batch.created.contains(&change.key);
         Some(Batch {
             shard,
             fence,
-            changes: batch.changes.into_values().collect(),
+            changes: batch.changes.into_values().filter(has_effect).collect(),
             deliveries: batch.deliveries.into_values().collect(),
         })
     }

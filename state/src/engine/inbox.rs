@@ -1,4 +1,4 @@
-//! Durable messages, and the right of a message or a job to commit (rules E17 and E19).
+//! Durable messages, and the right of a message or a job to commit (rules E17, E19 and E37).
 //!
 //! The sender's batch writes an *arrival* into the receiver's shard. Its owner moves arrivals into the *inbox*: a record with one log,
 //! one timer while that has entries, and the reason of the last failure as its state. The handler's commit removes the first entry.
@@ -94,6 +94,7 @@ impl Shard {
         random: u64,
         now: Now,
     ) -> Result<(), Reset> {
+        let is_changed = self.batches.has_change(&lock.key.0) && !mutated(Mutant::StoredInboxStays);
         let (slot, owner, mut changes) = (self.held(lock)?, Owner::of(&lock.key), Vec::new());
         if slot.corrupt.is_some() {
             // They wait for a repair, out of the way of scans.
@@ -110,6 +111,8 @@ impl Shard {
             return Err(Reset::default());
         }
         let inbox = &mut slot.record.content;
+        let mut created =
+            Vec::from_iter((inbox.is_empty() && !is_changed).then(|| lock.key.0.clone()));
         inbox
             .timers
             .entry(ONLY.to_owned())
@@ -122,16 +125,15 @@ impl Shard {
             });
             for (key, message) in arrivals {
                 changes.push(Change::new(key, None, None));
-                changes.push(Change::new(
-                    owner.entry(log.id, log.next),
-                    Some(message),
-                    None,
-                ));
+                let entry = owner.entry(log.id, log.next);
+                created.push(entry.clone());
+                changes.push(Change::new(entry, Some(message), None));
                 log.next += 1;
             }
         });
         changes.extend(slot.changes(&lock.key));
         self.append(changes);
+        self.batches.mark_created(created);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Takes durable messages into their inboxes, and runs their handlers (rules E17 and E29).
+//! Takes durable messages into their inboxes, and runs their handlers (rules E17, E29 and E37).
 
 use std::time::Duration;
 
@@ -35,9 +35,30 @@ const TURN: Duration = Duration::from_secs(1);
 impl Scheduler {
     /// Moves an entity's first arrivals into its inbox. That needs no handler, so a blocked inbox has only one due record.
     pub(super) async fn take_in(&self, owned: OwnedShard, arrivals: &RecordKey) -> Option<()> {
-        let entity = arrivals.as_part()?.0;
-        let inbox = entity.part(KeyType::Inbox, b"");
-        let held = self.records.hold(owned, &inbox, Access::Lock).await.ok()?;
+        let inbox = arrivals.as_part()?.0.part(KeyType::Inbox, b"");
+        let (held, has_moved) = self.move_arrivals(owned, &inbox).await?;
+        if has_moved {
+            self.shards.schedule(Input::Hint((owned.shard, inbox)));
+        }
+        let durable = held.sync();
+        drop(held);
+        durable.await.ok()
+    }
+
+    /// Does the same in the inbox's own turn, and handles the messages before that is committed (rule E37).
+    pub(super) async fn receive(&self, guard: &ShardGuard, inbox: &Held) -> Option<()> {
+        self.move_arrivals(owned(guard), &inbox.hold.key).await?;
+        let now = self.node.now();
+        match inbox.step(|shard, hold| shard.due_timer(hold, now)).ok()? {
+            Some(_) => self.deliver(guard, inbox).await,
+            None => Some(()),
+        }
+    }
+
+    /// Returns the inbox's lock, and whether there were any.
+    async fn move_arrivals(&self, owned: OwnedShard, inbox: &RecordKey) -> Option<(Held, bool)> {
+        let entity = inbox.as_part()?.0;
+        let held = self.records.hold(owned, inbox, Access::Lock).await.ok()?;
         let mut scan = Scan::new(
             owned.shard,
             entity.arrivals(self.node.now_ms()),
@@ -49,18 +70,17 @@ impl Scheduler {
             .read_step(owned, &mut scan, Layers::under(&held))
             .await
             .ok()?;
-        if !rows.is_empty() {
+        let has_moved = !rows.is_empty();
+        if has_moved {
             let id = self.node.new_id();
             let now = self.node.now();
             held.step(|shard, hold| shard.take_in(hold, rows, id, now))
                 .ok()?;
-            self.shards.schedule(Input::Hint((owned.shard, inbox)));
         }
-        held.sync().await.ok()?;
         if !scan.range.is_empty() {
             self.shards.schedule(Input::DueAt(0));
         }
-        Some(())
+        Some((held, has_moved))
     }
 
     /// Handles the first messages of an inbox. None waits for the commit of the one before, so they share commits.
@@ -123,6 +143,8 @@ impl Scheduler {
                 break;
             }
             node.counters().count(Count::MessageHandled);
+            // Not before, which would give the move into the inbox a commit of its own.
+            self.pace_message().await;
             if now.lease.since(begun) >= TURN {
                 break;
             }

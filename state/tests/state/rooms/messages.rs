@@ -239,3 +239,21 @@ fn e17_an_unknown_message_waits_for_a_rollout_and_is_migrated() {
         assert_eq!(world.await_posts(to, 1).await, [70]);
     });
 }
+
+#[test]
+fn e37_a_message_takes_one_commit_of_its_receiver_and_many_share_commits() {
+    simulate(async {
+        let (world, tap) = tapped().await;
+        world.peek("b").await;
+        for (start, end, most) in [(0, 1, 2), (1, 50, 3)] {
+            tap.commits.store(0, Relaxed);
+            world.send("a", "b", start, end).await.unwrap().unwrap();
+            assert_eq!(
+                world.await_posts("b", end as usize).await,
+                Vec::from_iter(0..end)
+            );
+            let commits = tap.commits.load(Relaxed);
+            assert!(commits <= most, "{commits} with that of the sender");
+        }
+    });
+}
