@@ -40,6 +40,7 @@ const RESERVED: &[&str] = &[
     "part",
     "planned",
     "rejected",
+    "replay",
     "shard",
     "state",
     "step",

@@ -9,6 +9,8 @@ funk::declare_mutants! {
     ValueVersionFalls = "value-version-falls",
     /// A transaction outside a request reads what is not durable yet (rule E30).
     SaveReadsUnsaved = "save-reads-unsaved",
+    /// The handler of a pipelined message is told of its commit before that is durable (rule E38).
+    OutcomePrecedesCommit = "outcome-precedes-commit",
     /// A proxy that stops does not wait for the saves of its WebSockets (rule E31).
     LeavesBeforeSaves = "leaves-before-saves",
     /// Timers, messages and jobs may take all workers of the program (rule Q6).

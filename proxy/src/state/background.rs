@@ -9,7 +9,7 @@ use funk_http::EXECUTED;
 use funk_http::internal::identity::boxed;
 use funk_state::internal::blob::{Admission, Attempt, Failed, RejectedBy, Unhandled};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use percent_encoding::utf8_percent_encode;
 
@@ -18,9 +18,10 @@ use super::rejections::{is_rejection, notice};
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{ATTEMPT, FAILURE, JOB, PLANNED, STEPS, TIMER};
+use super::{ATTEMPT, FAILURE, JOB, PLANNED, REPLAY, STEPS, TIMER};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
+use crate::routing::Delivery;
 use crate::upstream::extensions::FromProxy;
 
 /// How much of the program's reason for a failure is kept.
@@ -70,10 +71,11 @@ impl Program {
 
     pub(super) async fn post_message(
         self: Arc<Self>,
-        admission: Admission,
+        mut admission: Admission,
         body: Bytes,
         by: Option<RejectedBy>,
     ) -> Result<(), Unhandled> {
+        admission.shares_commit = self.pipelined_inboxes.contains(admission.entity.kind());
         let posted = self.post_work(admission, Work::Message(body, by)).await;
         posted.map_err(Unhandled::Failed)?.map_or(Ok(()), Err)
     }
@@ -149,6 +151,14 @@ impl Program {
         if job.as_ref().is_some_and(|job| job.has_workflows) {
             request.headers_mut().insert(STEPS, 2.into());
         }
+        if job.as_ref().is_some_and(|job| job.has_replay()) {
+            request
+                .headers_mut()
+                .insert(REPLAY, HeaderValue::from_static("true"));
+        }
+        if admission.shares_commit {
+            request.extensions_mut().insert(Delivery::Pipelined);
+        }
         if let Some(reason) = job.as_ref().and_then(|job| job.failure.as_ref()) {
             let reason = utf8_percent_encode(reason, ESCAPED).to_string();
             let reason = reason.parse().expect("it is percent-encoded");
@@ -174,7 +184,7 @@ impl Program {
             }
             let mut reason = String::new();
             if !status.is_success()
-                && (path == HANDLERS || is_rejected || (is_job && is_text))
+                && (path == HANDLERS || is_rejected || is_text)
                 && let Some(Ok(frame)) = session.serve_until(body.frame()).await
             {
                 let mut text = frame.into_data().unwrap_or_default();

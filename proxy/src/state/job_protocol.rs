@@ -11,7 +11,7 @@ use super::operation::{JobOrder, Operation, Step};
 use super::query::{Query, TIME_USAGE, duration, name};
 
 const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, PUT or DELETE on URL/steps/NAME/error, PUT on URL/result, or POST on \
-                          URL/waits/NAME, URL/sleeps/NAME, URL/events/NAME, URL/races/NAME, URL/suspend or URL/fail";
+                          URL/waits/NAME, URL/sleeps/NAME, URL/events/NAME, URL/races/NAME, URL/replay, URL/suspend or URL/fail";
 const ORDER_USAGE: &str = "expected PUT on URL/jobs/JOB/signals/NAME, or POST on URL/jobs/JOB/events/NAME, URL/jobs/JOB/unread, \
                            URL/jobs/JOB/abort or URL/jobs/JOB/skip";
 
@@ -53,6 +53,7 @@ pub(super) fn step(
             wait(resource, name(own)?, &mut query, &body, now)?
         }
         ("DELETE", ["waits"]) => Step::AbandonWait,
+        ("POST", ["replay"]) => Step::Replay,
         ("POST", ["suspend"]) => Step::Suspend,
         ("GET", ["steps", step]) => Step::Get(name(step)?),
         ("GET", ["steps", step, "id"]) => Step::GetId(name(step)?),
@@ -100,6 +101,10 @@ fn wait(
         _ => Awaited::Signal,
     };
     let is_polled = query.parse("poll")? == Some(true);
+    let skipped = match awaited {
+        Awaited::Event => query.parse("skip")?,
+        _ => None,
+    };
     let until = match (query.raw("after"), query.raw("at")) {
         (None, None) if resource != "sleeps" && query.is_empty() => Some(Duration::MAX),
         (Some(seconds), None) => duration(seconds).and_then(|delay| now.checked_add(delay)),
@@ -111,6 +116,7 @@ fn wait(
         awaited,
         until: until.ok_or_else(|| Fault::invalid(TIME_USAGE))?,
         is_polled,
+        skipped,
     })
 }
 

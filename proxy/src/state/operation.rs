@@ -139,6 +139,8 @@ pub(super) enum JobOrder {
 pub(super) enum Step {
     Get(String),
     GetId(String),
+    /// Asks for the next page of stored outcomes.
+    Replay,
     Begin {
         name: String,
         reports_errors: bool,
@@ -154,6 +156,8 @@ pub(super) enum Step {
         until: Duration,
         /// Whether the attempt continues while the wait is pending.
         is_polled: bool,
+        /// How many waits for this event have ended, if the program has replayed some.
+        skipped: Option<u32>,
     },
     AbandonWait,
     Suspend,
@@ -171,6 +175,7 @@ impl Step {
                 | Self::Finish(..)
                 | Self::Fail(_, _, Some(_))
                 | Self::Wait { .. }
+                | Self::Replay
                 | Self::Suspend
         )
     }

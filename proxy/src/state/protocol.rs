@@ -134,7 +134,8 @@ impl Handlers {
             }
             (
                 _,
-                "steps" | "waits" | "sleeps" | "events" | "races" | "suspend" | "result" | "fail",
+                "steps" | "waits" | "sleeps" | "events" | "races" | "suspend" | "result" | "fail"
+                | "replay",
                 _,
             ) => Operation::Step(step(method, path, query, body, now)?),
             ("PUT", "expiry", None) => {

@@ -1,7 +1,9 @@
 //! Carries out the operations on jobs, and those of a job on its steps and waits.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use funk_state::Error;
-use funk_state::internal::blob::{self, Attempt, Awaited, Blob, Waited};
+use funk_state::internal::blob::{self, Attempt, Awaited, Blob, Outcomes, Waited};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -12,6 +14,23 @@ use super::reply::{Reply, with_body};
 const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
 /// The program must respond at once.
 const SUSPENDED: Reply = Reply::Status(StatusCode::ACCEPTED, String::new());
+
+/// Lists of pairs, which are quicker to write and to parse than an object for each of thousands of outcomes.
+fn page(outcomes: &Outcomes<Bytes>) -> Reply {
+    let (mut texts, mut others) = (Vec::new(), Vec::new());
+    for (item, value) in &outcomes.rows {
+        match str::from_utf8(value) {
+            Ok(text) => texts.push((item, text)),
+            Err(_) => others.push((item, BASE64_STANDARD.encode(value))),
+        }
+    }
+    let texts = serde_json::to_string(&texts).expect("strings always encode");
+    Reply::Json(format!(
+        r#"{{"text":{texts},"base64":{},"more":{}}}"#,
+        json!(others),
+        outcomes.has_more
+    ))
+}
 
 impl JobOrder {
     pub(super) async fn apply(self, blob: &mut Blob, job: &str) -> Result<Reply, Error> {
@@ -46,6 +65,7 @@ impl Step {
                     blob.begun_id(job, &name).await?.map(Into::into),
                 ));
             }
+            Self::Replay => return Ok(page(&blob.next_outcomes(job).await?)),
             Self::Begin {
                 name,
                 reports_errors,
@@ -71,7 +91,11 @@ impl Step {
                 awaited,
                 until,
                 is_polled,
+                skipped,
             } => {
+                if let Some(count) = skipped {
+                    job.skip_events(&name, count);
+                }
                 let is_race = matches!(awaited, Awaited::Race(_));
                 return Ok(match blob.poll_wait(job, &name, awaited, until).await? {
                     Waited::Received(source, value) if is_race => Reply::Json(

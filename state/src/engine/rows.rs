@@ -142,16 +142,17 @@ impl Read {
     pub(crate) fn merge(mut self, stored: Vec<Row>) -> (Vec<Row>, Range<Bytes>) {
         let mut known = self.scan.range.clone();
         shorten(&mut known, &self.scan, &stored);
-        for (key, value) in stored {
-            self.layer.entry(key).or_insert(Some(value));
-        }
-        let rows = self
-            .layer
-            .into_iter()
-            .filter(|(key, _)| known.contains(key));
-        let rows = self
-            .wanted
-            .select(rows.filter_map(|(key, value)| Some((key, value?))));
+        let rows = if self.layer.is_empty() {
+            self.wanted.take(stored.into_iter())
+        } else {
+            for (key, value) in stored {
+                self.layer.entry(key).or_insert(Some(value));
+            }
+            let rows = self.layer.into_iter();
+            let rows = rows.filter(|(key, _)| known.contains(key));
+            self.wanted
+                .select(rows.filter_map(|(key, value)| Some((key, value?))))
+        };
         shorten(&mut known, &self.wanted, &rows);
         match self.wanted.is_reverse {
             true => (rows, self.wanted.range.start..known.start),

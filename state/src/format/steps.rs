@@ -15,6 +15,9 @@ pub(crate) const ENDED: &str = "ended";
 /// Begins the row of a step that has [begun](Begun).
 pub(crate) const BEGUN: &str = "begun/";
 
+/// Begins the row with the result of a step.
+pub(crate) const STEP: &str = "step/";
+
 /// The row from which the ids of the steps are derived.
 pub(crate) const SEED: &str = "seed";
 /// The row with the [`RetryPolicy`](crate::RetryPolicy).
@@ -33,7 +36,7 @@ pub(crate) fn job_of(map: &str) -> Option<&str> {
 
 /// The row with the result of a step.
 pub(crate) fn step_row(name: &str) -> String {
-    format!("step/{name}")
+    [STEP, name].concat()
 }
 
 /// The row with the value of a signal.
@@ -44,6 +47,11 @@ pub(crate) fn signal_row(name: &str) -> String {
 /// The row with the [`Deadline`] of a wait or a sleep.
 pub(crate) fn wait_row(name: &str) -> String {
     format!("wait/{name}")
+}
+
+/// The name of the wait for an event, after so many others for it.
+pub(crate) fn event_wait(event: &str, number: u32) -> String {
+    format!("{event} {number}")
 }
 
 /// The row with the event that has ended a wait.
@@ -63,6 +71,12 @@ fn prefix(what: &str, name: &str) -> String {
 /// The prefix of a step's [errors](StoredError).
 pub(crate) fn error_rows(step: &str) -> String {
     prefix("error", step)
+}
+
+/// The [prefix](error_rows) of an item, if that is an error's.
+pub(crate) fn error_rows_of(item: &[u8]) -> Option<&[u8]> {
+    item.strip_prefix(b"error/")?;
+    Some(&item[..=item.iter().rposition(|byte| *byte == b'/')?])
 }
 
 /// The row with the error that a step yields after so many others.

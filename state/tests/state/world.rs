@@ -62,6 +62,7 @@ pub(crate) struct Tap {
     pub(crate) scanned: Arc<AtomicUsize>,
     /// The size of all values that were sent to the store.
     pub(crate) written: Arc<AtomicUsize>,
+    pub(crate) ranges_read: Arc<AtomicUsize>,
     pub(crate) rows_read: Arc<AtomicUsize>,
     pub(crate) commits: Arc<AtomicUsize>,
     /// Scans of ranges find nothing, so messages are not taken in.
@@ -148,6 +149,7 @@ impl Store for Tap {
 
     fn scan<'a>(&'a self, scans: &'a [Scan]) -> Pending<'a, Vec<Scanned>> {
         assert!(self.has_rows());
+        self.ranges_read.fetch_add(scans.len(), Relaxed);
         Box::pin(async move {
             let mut results = self.store.scan(scans).await?;
             for result in &mut results {

@@ -56,6 +56,7 @@ impl<T: EntityState> Jobs<T> {
                 kind: kind.clone(),
                 branches: Default::default(),
                 error_types: error_types.clone(),
+                replay: Default::default(),
                 raised: Default::default(),
                 reporting: Default::default(),
                 racing: Default::default(),
@@ -71,9 +72,13 @@ impl<T: EntityState> Jobs<T> {
 
 impl Run {
     async fn supervise(self: Arc<Self>, mut handler: Running) -> Result<(), String> {
+        let running = async {
+            Box::pin(self.load_replay()).await;
+            (&mut handler).await
+        };
         let result = tokio::select! {
             biased;
-            result = &mut handler => result,
+            result = running => result,
             // Before the handler is dropped, which would abandon its wait.
             stopped = self.branches.stopped() => return stopped.and_then(|()| self.attempt.suspend().map_err(|error| error.to_string())),
         };

@@ -4,6 +4,7 @@ mod branches;
 pub(crate) mod errors;
 pub(super) mod handlers;
 mod outcomes;
+mod replay;
 mod steps;
 pub(crate) mod waits;
 
@@ -80,6 +81,7 @@ struct Run {
     attempt: Arc<Attempt>,
     kind: String,
     branches: Branches,
+    replay: Mutex<replay::Replay>,
     /// The steps of the current race, which records their fate itself.
     racing: Mutex<Vec<String>>,
     reporting: tokio::sync::Mutex<()>,

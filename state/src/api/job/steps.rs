@@ -114,6 +114,9 @@ impl<T: EntityState> Job<T> {
         R: Serialize + DeserializeOwned,
     {
         let run = &*self.run;
+        if let Some(stored) = run.replayed_step(name).await {
+            return Ok(run.or_abort(decode(&stored)).await);
+        }
         let _open = run.open_step(name).await?;
         let mut failure = None;
         let own_error = &mut failure;
@@ -254,6 +257,9 @@ impl Run {
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
+        if let Some(stored) = self.replayed_step(name).await {
+            return Ok(self.or_abort(decode(&stored)).await);
+        }
         let _open = self.open_step(name).await?;
         if policy.is_some() {
             self.or_abort(self.shell.gateway.check_workflows()).await;

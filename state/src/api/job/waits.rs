@@ -266,6 +266,9 @@ impl Run {
             .open_wait(name)
             .map_err(|first| self.attempt.second_wait(&first, name));
         let _open = self.or_abort(opened).await;
+        if let Some(waited) = Box::pin(self.replayed_wait(name, &awaited)).await {
+            return Ok(waited);
+        }
         let _pending = OnDrop(|| self.attempt.abandon_wait());
         let until_ms = crate::later(self.shell.node.now_ms(), timeout);
         let mut waited = Box::pin(self.poll(name, &awaited, until_ms)).await;

@@ -126,6 +126,8 @@ pub struct Admission {
     pub entity: BlobRef,
     /// The attempt, if it is a job.
     pub job: Option<Arc<Attempt>>,
+    /// Whether the commit of its message is only queued, so that the next message can share it (rule E38).
+    pub shares_commit: bool,
     /// The lock of its idempotency key, until it [finishes](Self::finish).
     pub(super) receipt: Option<(Arc<Held>, Subject)>,
     pub(super) identity: Option<Box<Identity>>,
@@ -139,6 +141,7 @@ impl From<BlobRef> for Admission {
         Self {
             entity,
             job: None,
+            shares_commit: false,
             receipt: None,
             identity: None,
             arrival: None,
@@ -285,7 +288,7 @@ impl Admission {
                 reply: response,
             }),
             // The program learns of the outcome, also for a message.
-            awaits_shard: duty.is_some(),
+            awaits_shard: duty.is_some() && !self.shares_commit,
             ..Commit::for_duty(duty)
         };
         let Some(mut blob) = blob.filter(|blob| blob.is_changed() || duty.is_some()) else {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Attempt, Awaited, Blob, Source, Step, StoredError, Waited};
+use super::{Attempt, Awaited, Blob, Outcomes, Source, Step, StoredError, Waited};
 use crate::api::client::EntityClient;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::step_row;
@@ -46,6 +46,16 @@ impl Blob {
     pub async fn step_result(&self, job: &Attempt, name: &str) -> Result<Option<Bytes>, Error> {
         let result = self.reader().job_row(&job.name, &step_row(name)).await?;
         Ok(result.map(|result| result.data))
+    }
+
+    /// The attempt's next page of the outcomes of earlier ones.
+    pub async fn next_outcomes(&mut self, job: &Attempt) -> Result<Outcomes<Bytes>, Error> {
+        let Outcomes { rows, has_more } = self.steps().next_outcomes(job).await?;
+        let rows = rows
+            .into_iter()
+            .map(|(item, value)| (item, value.data))
+            .collect();
+        Ok(Outcomes { rows, has_more })
     }
 
     /// The id of a step, if it has begun.

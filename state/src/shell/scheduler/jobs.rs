@@ -17,7 +17,7 @@ use crate::engine::rows::ONLY;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::RecordKey;
-use crate::format::steps::Progress;
+use crate::format::steps::{Progress, RETRY};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
 use crate::shell::node::counters::Count;
@@ -27,6 +27,7 @@ use crate::shell::shards::owned;
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::{FEATURE, Steps};
+use crate::shell::transaction::stored::Stored;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
@@ -149,7 +150,15 @@ impl Run<'_> {
             return Ok(None);
         };
         let reader = Reader::unlocked(&self.scheduler.records, self.owned, &self.entity, &content);
-        let failure = reader.failure(name).await?;
+        let has_rows = match content.head().steps(name).map_or(0, |map| map.len()) {
+            0 => false,
+            1 => reader.job_row(name, RETRY).await?.is_none(),
+            _ => true,
+        };
+        let failure = match has_rows {
+            true => reader.failure(name).await?,
+            false => None,
+        };
         let job = self
             .read()
             .ok_or_else(|| self.scheduler.custody.unavailable())?;
@@ -160,6 +169,7 @@ impl Run<'_> {
             id: self.id,
             has_workflows: self.scheduler.gateway.has_workflows(),
             notes: Default::default(),
+            stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
             progressed: Default::default(),
         }))
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
@@ -164,6 +164,34 @@ impl<'a> Reader<'a> {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Under the lock: the rows of a map from an item on, and whether they have reached `max_bytes`, so that more may follow.
+    pub(super) async fn page(
+        &self,
+        name: &str,
+        from: &[u8],
+        max_bytes: usize,
+    ) -> Result<(Vec<Row>, bool), Error> {
+        let Some(map) = self.head.maps.get(name) else {
+            return Ok(Default::default());
+        };
+        let range = Items::all().from(from).keys(Owner::of(self.key), map.id);
+        let scan = Scan::new(self.owned.shard, range, usize::MAX);
+        let mut rows = self.rows(scan, self.layers(false), max_bytes).await?;
+        let mut bytes = 0;
+        for (key, value) in &mut rows {
+            bytes += key.len() + value.len();
+            key.advance(ROW_PREFIX_BYTES);
+        }
+        Ok((rows, bytes >= max_bytes))
+    }
+
+    /// Spares the commit the read of a row that is known not to exist.
+    pub(super) fn note_missing(&self, name: &str, item: &[u8]) {
+        if let Some((map, (_, changes))) = self.head.maps.get(name).zip(self.locked) {
+            lock(&changes.existed).insert(Owner::of(self.key).row(map.id, item), false);
+        }
     }
 
     /// The length of a map, with this transaction's changes.

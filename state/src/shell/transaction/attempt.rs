@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
+use super::stored::Stored;
 use crate::engine::jobs::Failed;
 use crate::format::steps::{Begun, Deadline, Source, StoredError};
 use crate::lock;
@@ -30,6 +31,7 @@ pub struct Attempt {
     /// Whether all nodes had the rules W6 to W10 then.
     pub has_workflows: bool,
     pub(crate) notes: Mutex<Notes>,
+    pub(crate) stored: Mutex<Stored>,
     /// Notified when the result of a step is durable.
     pub(crate) progressed: Notify,
 }
@@ -100,6 +102,33 @@ impl Attempt {
             self.give_up(error.to_string());
         }
         error
+    }
+
+    /// Whether earlier attempts have left rows that this one has not got yet (rule W11).
+    pub fn has_replay(&self) -> bool {
+        lock(&self.stored).unread.is_some()
+    }
+
+    /// Uses a name for an outcome from a page. Returns `false` if that needs a transaction: to store errors, or to reject a second use.
+    pub(crate) fn use_replayed(&self, name: &str) -> bool {
+        let mut notes = lock(&self.notes);
+        notes.unstored.is_empty() && notes.used.insert(name.to_owned())
+    }
+
+    /// How many waits for events of this name have ended.
+    pub(crate) fn event_count(&self, name: &str) -> u32 {
+        lock(&self.notes)
+            .event_counts
+            .get(name)
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// At least so many of them have ended, with outcomes from pages.
+    pub fn skip_events(&self, name: &str, count: u32) {
+        let mut notes = lock(&self.notes);
+        let own = notes.event_counts.entry(name.to_owned()).or_default();
+        *own = count.max(*own);
     }
 
     /// Call once the result of a step is durable.

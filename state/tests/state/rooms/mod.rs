@@ -11,6 +11,7 @@ mod messages;
 mod operators;
 mod processes;
 mod rejections;
+mod replay;
 mod space;
 mod steps;
 mod subscriptions;

@@ -395,6 +395,44 @@ fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
     writer.read().is(502, "");
 }
 
+#[test]
+fn e38_a_pipelined_inbox_does_not_wait_for_commits_but_reports_none_early() {
+    let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-inbox")) else {
+        return;
+    };
+    postgres.start(&[]);
+    let flags = format!(
+        "--state {} --inbox /inbox --pipelined-inbox proxy",
+        postgres.url()
+    );
+    let proxy = Puppet::alone(&scratch, &flags);
+    request(
+        &proxy,
+        "a",
+        &["POST /send?key=k 1", "POST /send?key=k 2"],
+        200,
+    );
+    let next = |body: &str, value: &str| {
+        let handler = proxy.next("POST /inbox");
+        assert_eq!(handler.request.text(), body);
+        assert_eq!(handler.request.header("funk-value"), Some(value));
+        handler
+    };
+    let mut first = next("1", "none");
+    stall_doomed_values(&postgres);
+    change(&first, &["PUT  doomed"]);
+    first.respond(200, "");
+    let mut second = next("2", ":ZG9vbWVk:");
+    respond_with(
+        &mut second,
+        200,
+        r#"funk-changes: [{"method":"PUT","path":"/outcome"}]"#,
+    );
+    // The commit is lost, so both messages are still there.
+    next("1", "none");
+    second.state("GET", "/outcome").is(410, "");
+}
+
 /// No commit of a value with the word `doomed` ends.
 pub(super) fn stall_doomed_values(postgres: &Postgres) {
     let stall = "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END';

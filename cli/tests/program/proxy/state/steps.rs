@@ -177,3 +177,32 @@ fn steps_that_are_used_wrongly_are_rejected() {
     change(&job, &["POST /waits/a?after=0"]);
     job.state("POST", "/steps/a").is(500, "twice");
 }
+
+#[test]
+fn w11_an_attempt_gets_the_outcomes_of_earlier_ones_at_once() {
+    let scratch = Scratch::new("state-steps-replay");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    let start = [
+        "PUT /jobs/a?backoff=0.01",
+        "POST /jobs/a/events/e one",
+        "POST /jobs/a/events/e two",
+    ];
+    request(&proxy, "k", &start, 200);
+    let mut job = attempt(&proxy, "1", None);
+    assert_eq!(job.request.header("funk-replay"), None);
+    change(&job, &["PUT /steps/text hold", "POST /sleeps/nap?at=0"]);
+    job.begin("PUT", "/steps/bytes", &[255]).read().is(204, "");
+    job.state("POST", "/steps/begun").is(201, "");
+    job.state("POST", "/events/e").is(200, "one");
+    job.respond(500, "");
+
+    let job = attempt(&proxy, "2", None);
+    assert_eq!(job.request.header("funk-replay"), Some("true"));
+    let page = r#"{"text":[["event/e 0","one"],["step/text","hold"],["wait/nap",""]],"base64":[["step/bytes","/w=="]],"more":false}"#;
+    job.state("POST", "/replay").is(200, page);
+    // It leaves the key unlocked.
+    proxy.value("k").is(404, "");
+    job.state("POST", "/replay").is(200, r#"{"text":[],"#);
+    job.state("POST", "/events/e?skip=1").is(200, "two");
+    job.state("POST", "/waits/w?skip=1&at=0").is(400, "skip");
+}

@@ -33,6 +33,9 @@ impl Steps<'_> {
         attempt: &Attempt,
         step: &str,
     ) -> Result<Option<StoredError>, Error> {
+        if lock(&attempt.stored).lacks(&error_rows(step)) {
+            return Ok(None);
+        }
         let items = errors_from(step, error_count(attempt, step));
         let rows = self.view().items(&map_of(&attempt.name), &items, 1).await?;
         rows.first()
@@ -59,7 +62,7 @@ impl Steps<'_> {
             let row = error_row(&step, number);
             match self.get(job, &row).await? {
                 Some(_) => _ = lock(&attempt.notes).unstored.remove(&(step, number)),
-                None => self.put(job, &row, json(&error))?,
+                None => self.put_own(attempt, &row, json(&error))?,
             }
         }
         Ok(())
@@ -101,7 +104,7 @@ impl Steps<'_> {
         error.is_final = policy.is_some();
         let number = error_count(attempt, step);
         if error.is_final {
-            self.put(&attempt.name, &error_row(step, number), json(&error))?;
+            self.put_own(attempt, &error_row(step, number), json(&error))?;
         }
         let unstored = lock(&attempt.notes).unstored.len();
         Error::check_size("the number of a job's errors", unstored, MAX_STEPS)?;

@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | [`lifecycle`] | starts and ends jobs, and keeps their outcomes |
 //! | [`errors`] | the errors of steps, and their retries |
+//! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`results`] | begins and finishes steps |
 //! | [`signals`] | the signals and events that a job has yet to consume |
 //! | [`waits`] | waits, sleeps and races |
 
 mod errors;
 mod lifecycle;
+pub(crate) mod replay;
 pub(crate) mod results;
 mod signals;
 pub(crate) mod waits;
@@ -25,6 +27,7 @@ use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{FAILURE, RETRY, SHARED_MAP, map_of};
+use crate::lock;
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
@@ -106,6 +109,22 @@ impl Steps<'_> {
         self.view().job_row(job, item).await
     }
 
+    /// Reads a result or a mark, unless the attempt knows that there is none (rule W12).
+    async fn get_own(&self, attempt: &Attempt, item: &str) -> Result<Option<State>, Error> {
+        if lock(&attempt.stored).lacks(item) {
+            self.view()
+                .note_missing(&map_of(&attempt.name), item.as_bytes());
+            return Ok(None);
+        }
+        self.get(&attempt.name, item).await
+    }
+
+    /// The only way to create a result, a mark or an error (rule W12).
+    fn put_own(&mut self, attempt: &Attempt, item: &str, value: State) -> Result<(), Error> {
+        lock(&attempt.stored).add(item);
+        self.put(&attempt.name, item, value)
+    }
+
     fn put_shared(&mut self, item: impl AsRef<[u8]>, value: Option<State>) -> Result<(), Error> {
         self.writer.put(SHARED_MAP, item.as_ref(), value.map(Ok));
         self.writer.changes.check()
@@ -133,12 +152,17 @@ impl Steps<'_> {
     }
 
     fn check_usable(&self, attempt: &Attempt, name: &str) -> Result<(), Error> {
+        self.check_current(attempt)?;
+        attempt.check_unused(name)
+    }
+
+    fn check_current(&self, attempt: &Attempt) -> Result<(), Error> {
         self.writer.records.gateway.check_sections(FEATURE)?;
         if self.id_of(&attempt.name) != Some(attempt.id) {
             let reason = "this attempt of the job has ended, or has begun to wait";
             return Err(Error::new(ErrorKind::Cancelled, reason));
         }
-        attempt.check_unused(name)
+        Ok(())
     }
 
     fn count(&self, what: Count) {

@@ -1,8 +1,9 @@
 //! Begins and finishes steps (rules W1 and W10).
 
+use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use super::{FEATURE, Steps, json, text};
+use super::{FEATURE, Steps, json, parse, text};
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{Begun, SEED, StoredError, begun_row, map_of, step_row};
 use crate::lock;
@@ -58,13 +59,14 @@ impl Steps<'_> {
     ) -> Result<Step<State>, Error> {
         self.check_usable(attempt, name)?;
         let job = &attempt.name;
-        if let Some(result) = self.get(job, &step_row(name)).await?
+        if let Some(result) = self.get_own(attempt, &step_row(name)).await?
             && !mutated(Mutant::StepRunsAgain)
         {
             attempt.mark_used(name);
             return Ok(Step::Done(result));
         }
-        match self.view().job_json::<Begun>(job, &begun_row(name)).await? {
+        let mark = self.get_own(attempt, &begun_row(name)).await?;
+        match mark.map(parse::<Begun>).transpose()? {
             Some(begun)
                 if awaits_retry
                     && begun.retry_ms > self.writer.records.node.now_ms()
@@ -77,23 +79,29 @@ impl Steps<'_> {
             None => {
                 self.check_room(job, attempt.failure.is_some())?;
                 if !mutated(Mutant::BegunStepUnmarked) {
-                    self.put(job, &begun_row(name), json(&Begun::default()))?;
+                    self.put_own(attempt, &begun_row(name), json(&Begun::default()))?;
                 }
             }
         }
-        let mut seed = match self.get(job, SEED).await? {
-            Some(seed) => seed.data,
-            None => {
-                let seed = text(format!("{:016x}", attempt.id.0));
-                self.put(job, SEED, seed.clone())?;
-                seed.data
-            }
-        };
+        let mut seed = self.seed(attempt).await?;
         if mutated(Mutant::StepIdChanges) {
             seed = encode(&(seed, attempt.number));
         }
         lock(&attempt.notes).step = Some(name.to_owned());
         Ok(Step::New(step_id(self.writer.key, &seed, name)))
+    }
+
+    /// A new seed is not remembered, because its transaction may fail.
+    async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
+        if let Some(seed) = lock(&attempt.stored).seed.clone() {
+            return Ok(seed);
+        }
+        if let Some(seed) = self.get(&attempt.name, SEED).await? {
+            return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
+        }
+        let seed = text(format!("{:016x}", attempt.id.0));
+        self.put(&attempt.name, SEED, seed.clone())?;
+        Ok(seed.data)
     }
 
     /// Records the result of a step, unless this transaction has ended the job.
@@ -108,7 +116,9 @@ impl Steps<'_> {
         let job = &attempt.name;
         let waits = self.writer.content.head().waits.contains_key(job);
         if waits || self.id_of(job) == Some(attempt.id) {
-            if self.get(job, &step_row(name)).await?.is_some() && !mutated(Mutant::StepRunsAgain) {
+            if self.get_own(attempt, &step_row(name)).await?.is_some()
+                && !mutated(Mutant::StepRunsAgain)
+            {
                 return Err(Error::invalid(format!(
                     "the step {name:?} has a result already; begin a step before you run it"
                 )));
@@ -121,7 +131,7 @@ impl Steps<'_> {
                     .put(&map_of(job), begun_row(name).as_bytes(), None),
                 None => self.check_room(job, attempt.failure.is_some())?,
             }
-            self.put(job, &step_row(name), result)?;
+            self.put_own(attempt, &step_row(name), result)?;
             lock(&attempt.notes)
                 .unstored
                 .retain(|(step, _), _| step != name);

@@ -2,7 +2,9 @@
 
 use super::{Steps, json};
 use crate::format::record::State;
-use crate::format::steps::{Deadline, Source, Wait, event_row, signal_row, step_row, wait_row};
+use crate::format::steps::{
+    Deadline, Source, Wait, event_row, event_wait, signal_row, step_row, wait_row,
+};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
@@ -90,8 +92,7 @@ impl Steps<'_> {
         match &awaited {
             Awaited::Time | Awaited::Signal => {}
             Awaited::Event => {
-                let count = lock(&attempt.notes).event_counts.get(name).copied();
-                wait.name = format!("{name} {}", count.unwrap_or(0));
+                wait.name = event_wait(name, attempt.event_count(name));
                 wait.deadline.sources.push(Source::Event(name.to_owned()));
             }
             Awaited::Race(sources) => {
@@ -117,7 +118,10 @@ impl Steps<'_> {
         wait.failed_step = notes.wait.take().and_then(|latest| latest.failed_step);
         match (&waited, awaited) {
             (Waited::Pending, _) => notes.wait = Some(wait),
-            (_, Awaited::Event) => *notes.event_counts.entry(name.to_owned()).or_default() += 1,
+            (_, Awaited::Event) => {
+                let count = notes.event_counts.entry(name.to_owned()).or_default();
+                *count = count.saturating_add(1);
+            }
             _ => {}
         }
         Ok(waited)

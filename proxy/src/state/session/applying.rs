@@ -1,0 +1,238 @@
+//! What each operation does to the entity.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use funk_state::internal::blob::Failed;
+use http::StatusCode;
+
+use super::{Phase, Session, Transaction};
+use crate::mutants::{Mutant, mutated};
+use crate::state::collections::{self, hash};
+use crate::state::fault::Fault;
+use crate::state::indexes;
+use crate::state::operation::{Change, Operation, Read, Step};
+use crate::state::protocol::version;
+use crate::state::reply::Reply;
+use crate::state::trace::{self, Trace};
+
+const MAX_KNOWN_ROWS: usize = 4_096;
+
+impl Session {
+    pub(super) async fn apply(&mut self, operation: Operation) -> Result<Reply, Fault> {
+        let may_be_unsaved =
+            self.is_pipelined || self.withholds_replies || mutated(Mutant::SaveReadsUnsaved);
+        if self.socket_guards.is_some() && operation.reveals_state() && !may_be_unsaved {
+            self.lock().await?;
+            if let Transaction::Open(blob, _) = &self.transaction {
+                let entity = &self.admission.entity;
+                Box::pin(self.unsaved.settle_for(&operation, entity, blob)).await?;
+            }
+        }
+        match operation {
+            Operation::Get => {
+                let blob = self.lock().await?;
+                let (value, hash) = (blob.value(), blob.value_hash());
+                self.known = Some(hash);
+                return Ok(Reply::Value(value));
+            }
+            Operation::GetTimer(name) => return Ok(seconds(self.lock().await?.timer(&name))),
+            Operation::GetTerms(name) => {
+                return Ok(indexes::terms(self.lock().await?, &name));
+            }
+            Operation::GetExpiry => return Ok(seconds(self.lock().await?.expiry())),
+            Operation::GetJob(name) => {
+                return Ok(Reply::Value(
+                    self.lock().await?.has_job(&name).then(Bytes::new),
+                ));
+            }
+            // Boxed, to keep the future of every request small.
+            Operation::Read(read) => return Box::pin(self.read(read)).await,
+            Operation::Change(change) => return Box::pin(self.change(change)).await,
+            Operation::Step(step) => return Box::pin(self.step(step)).await,
+            Operation::Job(job, order) => {
+                let reply = Box::pin(order.apply(self.lock().await?, &job)).await;
+                return Ok(reply.map_err(|error| self.admission.excuse(error))?);
+            }
+            Operation::Snapshot(read) => {
+                self.seen = self.admission.entity.begin();
+                let excuse = |error| self.admission.excuse(error);
+                let snapshot = Box::pin(self.admission.entity.snapshot())
+                    .await
+                    .map_err(excuse)?;
+                return Ok(match read {
+                    Some(read) => Box::pin(collections::read(&snapshot, &read))
+                        .await
+                        .map_err(excuse)?,
+                    None => Reply::Value(snapshot.value()),
+                });
+            }
+            Operation::Batch(_) | Operation::Submit(_) | Operation::Following(..) => {
+                unreachable!("no batch contains these")
+            }
+            Operation::Put(value) => self.write(Some(value)).await?,
+            Operation::Delete => self.write(None).await?,
+            Operation::SetTimer(name, due) => {
+                let (trace, blob) = (self.trace.clone(), self.lock().await?);
+                blob.set_timer(&name, due)?;
+                trace.store(blob, &trace::timer(&name))?;
+            }
+            Operation::RepeatTimer(name, repeat) => {
+                let blob = self.lock().await?;
+                // It has no trace context, because that trace would never end.
+                if blob.set_repeating_timer(&name, &repeat)? {
+                    Trace::default().store(blob, &trace::timer(&name))?;
+                }
+            }
+            Operation::CancelTimer(name) => {
+                let blob = self.lock().await?;
+                blob.cancel_timer(&name);
+                Trace::default().store(blob, &trace::timer(&name))?;
+            }
+            Operation::Pending(is_pending) => self.expects_changes = is_pending,
+            Operation::KeepOutcome => {
+                self.outcome.get_or_insert_with(|| self.url.keep_outcome());
+            }
+            Operation::Calling(kind, key, step) => {
+                self.unsaved.settle().await?;
+                let cause = Box::pin(self.causes.of_call(&self.admission, step.as_deref())).await?;
+                let waits = match &self.transaction {
+                    Transaction::Open(blob, _) => Some(blob.begin_call(&kind, &key)?),
+                    _ => None,
+                };
+                return Ok(Reply::Calling(
+                    self.admission.entity.clone(),
+                    self.trace.clone(),
+                    waits,
+                    cause,
+                ));
+            }
+            Operation::Commit | Operation::Rollback if self.phase == Phase::Single => {
+                return Err(Fault::invalid(
+                    "the changes of a timer or a message are committed by its response",
+                ));
+            }
+            Operation::Commit => {
+                self.has_committed = true;
+                if let Some(mut blob) = self.end()? {
+                    if let Some(job) = &self.admission.job {
+                        Box::pin(blob.store_errors(job))
+                            .await
+                            .map_err(|error| self.admission.excuse(error))?;
+                    }
+                    self.admission.commit(blob).await?;
+                    // A transaction that has changed nothing has not waited for these.
+                    self.unsaved.settle().await?;
+                }
+            }
+            Operation::Rollback => self.transaction = Transaction::Idle,
+            Operation::Fail(fault) => return Err(fault),
+        }
+        Ok(Reply::Done)
+    }
+
+    async fn read(&mut self, read: Read) -> Result<Reply, Fault> {
+        let reply = collections::read(&*self.lock().await?, &read).await;
+        let reply = reply.map_err(|error| self.admission.excuse(error))?;
+        if let (Read::Row(map, item), Reply::Value(value)) = (&read, &reply) {
+            self.known_rows.remove(&hash((map, item)));
+            if self.phase == Phase::Request && self.known_rows.len() < MAX_KNOWN_ROWS {
+                self.known_rows.insert(hash((map, item)), hash(value));
+            }
+        }
+        Ok(reply)
+    }
+
+    async fn step(&mut self, step: Step) -> Result<Reply, Fault> {
+        let job = self.admission.job.clone();
+        let job = job.ok_or_else(|| {
+            Fault::invalid("only a job has steps and waits, and can fail for good")
+        })?;
+        if matches!(step, Step::GiveUp(_)) && job.failure.is_some() {
+            return Err(Fault::invalid(
+                "the job has failed for good already; handle the header `funk-failure`, and respond with 2xx",
+            ));
+        }
+        let finished = match &step {
+            Step::Finish(name, _) => Some(name.clone()),
+            _ => None,
+        };
+        // An error without a policy changes no row, so it leaves the transaction as it has found it.
+        let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
+        let reply = step.apply(self.lock().await?, &job).await;
+        let reply = reply.map_err(|error| self.admission.excuse(error))?;
+        if let Reply::Status(StatusCode::CREATED, id) = &reply {
+            self.causes.restart_step(id);
+        }
+        let begins_wait =
+            matches!(reply, Reply::Status(StatusCode::ACCEPTED, _)) && !job.is_suspended();
+        self.has_begun_wait |= begins_wait;
+        // Committing a wait here would close the job's connection before the program has the reply.
+        if commits
+            && !begins_wait
+            && let Some(blob) = self.end()?
+            && let Err(error) = self.admission.commit(blob).await
+        {
+            finished.iter().for_each(|name| job.unmark(name));
+            return Err(error.into());
+        }
+        if finished.is_some() {
+            job.note_progress();
+        }
+        Ok(reply)
+    }
+
+    async fn change(&mut self, change: Change) -> Result<Reply, Fault> {
+        if let Change::Row(map, item, value) = &change
+            && let Some(known) = self.known_rows.get(&hash((map, item))).copied()
+        {
+            if self.phase == Phase::Stream
+                && known
+                    != hash(
+                        collections::map(map)
+                            .get(&*self.lock().await?, item)
+                            .await?,
+                    )
+            {
+                return Err(Fault::conflict());
+            }
+            self.known_rows.insert(hash((map, item)), hash(value));
+        }
+        if let Change::Terms(index, change) = &change {
+            let prepared = change.prepare(&*self.lock().await?, index).await;
+            prepared.map_err(|error| self.admission.excuse(error))?;
+        }
+        let trace = self.trace.clone();
+        Ok(collections::change(self.lock().await?, change, &trace)?)
+    }
+
+    async fn write(&mut self, value: Option<Vec<u8>>) -> Result<(), Fault> {
+        let known = self.known;
+        let blob = self.lock().await?;
+        if known.is_some_and(|known| known != blob.value_hash()) {
+            return Err(Fault::conflict());
+        }
+        // Rule E23.
+        let versions = blob.value().zip(value.as_ref());
+        let versions = versions.map(|(stored, written)| (version(&stored), version(written)));
+        if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written)
+            && !mutated(Mutant::ValueVersionFalls)
+        {
+            self.admission
+                .job
+                .iter()
+                .for_each(|job| job.fails(Failed::Excusably));
+            return Err(Fault::newer(stored, written));
+        }
+        match value {
+            Some(value) => blob.put(value)?,
+            None => blob.delete(),
+        }
+        self.known = known.map(|_| blob.value_hash());
+        Ok(())
+    }
+}
+
+fn seconds(time: Option<Duration>) -> Reply {
+    Reply::Value(time.map(|time| format!("{:.3}", time.as_secs_f64()).into()))
+}

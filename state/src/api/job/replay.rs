@@ -1,0 +1,102 @@
+//! Gives a job the outcomes of its earlier attempts without a transaction for each (rule W11).
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use super::Run;
+use crate::format::record::State;
+use crate::format::steps::{Source, event_row, event_wait, signal_row, step_row, wait_row};
+use crate::lock;
+use crate::shell::transaction::steps::waits::{Awaited, Waited};
+
+/// On average, a job lets other tasks run after so many.
+const OUTCOMES_PER_POLL: usize = 256;
+
+/// The rows of all pages, in order of their items. Each value is taken once.
+pub(super) type Replay = Vec<(String, Option<State>)>;
+
+/// Unlike `yield_now`, it does not wait for the runtime to poll its sockets.
+async fn poll_other_branches() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+impl Run {
+    pub(super) async fn load_replay(&self) {
+        let mut has_more = self.attempt.has_replay();
+        while has_more {
+            let mut transaction = self.open().await;
+            let page = self
+                .steps(&mut transaction)
+                .next_outcomes(&self.attempt)
+                .await;
+            let page = self.commit(transaction, page).await;
+            has_more = page.has_more;
+            lock(&self.replay).extend(
+                page.rows
+                    .into_iter()
+                    .map(|(item, value)| (item, Some(value))),
+            );
+        }
+    }
+
+    /// `None`, here and below: a transaction has to decide.
+    async fn take_replayed(&self, name: &str, item: &str) -> Option<State> {
+        let found = lock(&self.replay).binary_search_by(|(own, _)| own.as_str().cmp(item));
+        let at = found.ok()?;
+        // A step that this outcome has cut off must be cut off again, or its next use would get that error (rule W6).
+        if lock(&self.attempt.stored).has_errors || at % OUTCOMES_PER_POLL == 0 {
+            let _open = self.branches.open();
+            poll_other_branches().await;
+        }
+        lock(&self.replay)[at]
+            .1
+            .take()
+            .filter(|_| self.attempt.use_replayed(name))
+    }
+
+    pub(super) async fn replayed_step(&self, name: &str) -> Option<State> {
+        self.check_unlocked().ok()?;
+        self.take_replayed(name, &step_row(name)).await
+    }
+
+    pub(super) async fn replayed_wait(
+        &self,
+        name: &str,
+        awaited: &Awaited,
+    ) -> Option<Waited<State>> {
+        let number = self.attempt.event_count(name);
+        let (wait, source) = match awaited {
+            Awaited::Race(_) => return None,
+            Awaited::Time => (name.to_owned(), None),
+            Awaited::Signal => (
+                name.to_owned(),
+                Some((Source::Signal(name.to_owned()), signal_row(name))),
+            ),
+            Awaited::Event => {
+                let wait = event_wait(name, number);
+                let row = event_row(&wait);
+                (wait, Some((Source::Event(name.to_owned()), row)))
+            }
+        };
+        let waited = if let Some((source, row)) = source
+            && let Some(value) = self.take_replayed(&wait, &row).await
+        {
+            Waited::Received(source, value)
+        } else {
+            self.take_replayed(&wait, &wait_row(&wait)).await?;
+            Waited::TimedOut
+        };
+        if let Awaited::Event = awaited {
+            self.attempt.skip_events(name, number + 1);
+        }
+        Some(waited)
+    }
+}

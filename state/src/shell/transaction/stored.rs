@@ -1,0 +1,84 @@
+//! [`Stored`]: what an attempt knows about its job's rows without reading them (rules W11 and W12).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::format::steps::{STEP, error_rows, error_rows_of};
+use crate::mutants::{Mutant, mutated};
+
+/// How many pages the attempts of one node get beyond the first of each. That is about 128 MiB.
+pub(crate) const MAX_FURTHER_PAGES: usize = 512;
+
+pub(crate) struct Stored {
+    /// The item at which the next page begins. `None` once all are read.
+    pub(super) unread: Option<Bytes>,
+    /// A hash of each item that a page has had, or that the attempt has tried to write. The errors of a step have that of their prefix.
+    items: BTreeSet<u64>,
+    /// Whether any of them is an error.
+    pub(crate) has_errors: bool,
+    /// Set once it has been read.
+    pub(super) seed: Option<Bytes>,
+    further_pages: Arc<Semaphore>,
+    permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl Stored {
+    pub(crate) fn new(has_rows: bool, further_pages: Arc<Semaphore>) -> Self {
+        Self {
+            unread: has_rows.then(Bytes::new),
+            items: BTreeSet::new(),
+            has_errors: false,
+            seed: None,
+            further_pages,
+            permits: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, item: impl AsRef<[u8]>) {
+        let errors = error_rows_of(item.as_ref());
+        self.has_errors |= errors.is_some();
+        self.items.insert(xxh3_64(errors.unwrap_or(item.as_ref())));
+    }
+
+    /// Whether a row that only attempts create is known not to exist.
+    pub(super) fn lacks(&self, item: &str) -> bool {
+        (self.unread.is_none() || mutated(Mutant::UnreadStepsMissing))
+            && !self.items.contains(&xxh3_64(item.as_bytes()))
+    }
+
+    /// Whether this is the result of a step that must yield errors first (rule W6). Their rows precede it.
+    pub(super) fn follows_errors(&self, item: &str) -> bool {
+        let step = item.strip_prefix(STEP).filter(|_| self.has_errors);
+        step.is_some_and(|step| self.items.contains(&xxh3_64(error_rows(step).as_bytes())))
+            && !mutated(Mutant::ReplaySkipsErrors)
+    }
+
+    /// Whether there is another page, and the node has room for it.
+    pub(super) fn reserve_page(&mut self) -> bool {
+        let permit = || self.further_pages.clone().try_acquire_owned().ok();
+        let permit = self.unread.as_ref().and_then(|_| permit());
+        permit.map(|permit| self.permits.push(permit)).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn w12_an_attempt_that_gets_no_further_page_rules_out_no_row() {
+        let pages = Arc::new(Semaphore::new(1));
+        let [mut first, mut second] = [(); 2].map(|()| Stored::new(true, pages.clone()));
+        assert!(first.reserve_page() && !second.reserve_page());
+        assert!(!second.lacks("step/a"));
+        drop(first);
+        assert!(second.reserve_page());
+        second.add("step/a");
+        second.unread = None;
+        assert!(!second.lacks("step/a") && second.lacks("step/b"));
+    }
+}
