@@ -186,3 +186,12 @@ def test_an_older_proxy_is_named_before_anything_is_sent(use: Callable[[Job], ob
     session.kind, session.runner = flows, lambda steps: next(steps, None) and pytest.fail("it has made a request")
     with pytest.raises(FunkError, match="upgrade the proxy"):
         use(Job(session, "task"))
+
+
+@pytest.mark.usefixtures("outside")
+def test_stored_outcomes_take_no_request_but_still_commit_changes_count_events_and_use_up_their_names(key: str) -> None:
+    with transaction(key, kind=flows) as flow:
+        flow.start_job("replayed", attempts=2, backoff=0.01)
+    *notes, failure = noted(key, 4)
+    assert notes == ["True [255, 'é', None, 1]", "False [255, 'é', None, 1]", "event 2"]
+    assert '"small" twice' in failure

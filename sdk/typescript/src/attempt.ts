@@ -7,6 +7,7 @@ import { causes, excuse, GiveUp, isExcused, loadError, reading, reasonToGiveUp, 
 import { logIfIgnored } from './ignored.js';
 import { bodyOf, checkName, never, operation, requireV2, run, type Method, type Reply, type Stored } from './protocol.js';
 import { checked } from './readback.js';
+import { Replay } from './replay.js';
 import type { Session } from './session.js';
 
 const [STORED, FAILED, PENDING] = [200, 203, 205];
@@ -58,6 +59,7 @@ export class Attempt {
   readonly #raised = new Map<string, unknown>();
   /** The errors that are about to be thrown. */
   readonly #throwing = new Set<{ at: number }>();
+  readonly #replay = new Replay();
   #hasReturned = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
@@ -68,6 +70,8 @@ export class Attempt {
     readonly session: Session,
     /** Whether the proxy stores the errors of steps, and has races. */
     private readonly hasWorkflows: boolean,
+    /** Whether it has outcomes of earlier attempts. */
+    private readonly hasReplay: boolean,
   ) {}
 
   #notify(): void {
@@ -180,6 +184,24 @@ export class Attempt {
     }
   }
 
+  /** Whether a stored outcome can be used without telling the proxy. */
+  #canReplay(): boolean {
+    return !this.#failure && !this.#update && this.session.isSettled;
+  }
+
+  /** The stored result of a step, if that takes no request. */
+  replayed<R>(name: string, codec: Codec<R>): Promise<R> | undefined {
+    const stored = this.#replay.result(name);
+    if (!stored || !this.#canReplay()) return undefined;
+    this.#replay.noteEnded('steps', name);
+    try {
+      return Promise.resolve(codec.decode(bodyOf(stored)));
+    } catch {
+      // This ends the attempt.
+      return this.track(() => this.decode(bodyOf(stored), codec));
+    }
+  }
+
   updateOnce<R>(plan: StepPlan<R>): Promise<R> {
     return this.inTurn(async () => {
       if (this.#failure) throw ENDED;
@@ -197,9 +219,16 @@ export class Attempt {
   async step<R>(plan: StepPlan<R>, update?: Promise<void>): Promise<R> {
     if (plan.policy) this.requireWorkflows();
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
+    const misuse = this.#replay.misuse('steps', plan.name);
+    if (misuse) this.abort(misuse);
     this.#steps.add(plan.name);
     try {
-      return await this.#retry(plan, update);
+      // Another branch may have been using the proxy when this step was called.
+      const stored = this.#replay.result(plan.name);
+      while (stored && (await this.session.awaitCalls()));
+      const result = await (stored && this.#canReplay() ? this.decode(bodyOf(stored), plan.codec) : this.#retry(plan, update));
+      this.#replay.noteEnded('steps', plan.name);
+      return result;
     } catch (error) {
       this.#raised.set(plan.name, error);
       throw error;
@@ -236,6 +265,7 @@ export class Attempt {
         // The job must not take a cancellation for a failure of the outside service.
         if (error === ENDED || this.session.controller.signal.aborted || isExcused(error)) this.abort(error);
         if (!this.hasWorkflows) throw error;
+        this.#replay.stop();
         const parameters = policy && reasonToGiveUp(error) === undefined ? `?${policy}` : '';
         const at = performance.timeOrigin + performance.now();
         const body = await this.orAbort(() => (error === NOT_YET ? '' : storeError(error, at)));
@@ -281,13 +311,17 @@ export class Attempt {
       if (this.#wait !== undefined) {
         throw excuse(new TypeError(`the job waits for "${this.#wait}" and "${name}" at once; use job.race() for the first of them, or wait for one after the other`));
       }
+      const misuse = this.#replay.misuse(resource, name);
+      if (misuse) throw misuse;
       this.#wait = name;
-      const parameters = [time(), this.hasWorkflows && 'poll=true'].filter(Boolean).join('&');
+      const replayed = this.#canReplay() ? this.#replay.wait(resource, name) : undefined;
+      const parameters = [time(), this.hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, this.hasWorkflows && 'poll=true'].filter(Boolean).join('&');
       const path = this.path(resource, name) + (parameters && `?${parameters}`);
       for (let isDue; ; await this.#idle((isDue ??= start?.()))) {
-        const reply = await this.inTurn(() => this.session.wait(path, body));
+        const reply = replayed ?? (await this.inTurn(() => this.session.wait(path, body)));
         if (reply.status === PENDING) continue;
         this.#wait = undefined;
+        this.#replay.noteEnded(resource, name);
         return reply;
       }
     });
@@ -298,6 +332,7 @@ export class Attempt {
     const { session } = this;
     const { signal } = session.controller;
     await stopped.get(id);
+    if (this.hasReplay && !signal.aborted) await this.#replay.load(session.url);
     signal.throwIfAborted();
     signal.addEventListener('abort', () => {
       this.#failure ??= { error: signal.reason };

@@ -67,6 +67,8 @@ export class Job<T = unknown> extends Entity<T> {
    * If the job catches its error and continues, later attempts get that error, and do not run the action.
    */
   step<R>(name: string, action: (id: string) => R | Promise<R>, options: Codec<NoInfer<R>> | StepOptions<NoInfer<R>> = {}): Promise<R> {
+    const replayed = this.#attempt.replayed(name, 'encode' in options ? options : (options.codec ?? (resultJson as Codec<R>)));
+    if (replayed) return replayed;
     const { codec = resultJson as Codec<R>, ...rest } = 'encode' in options ? { codec: options } : options;
     const policy = retries(rest);
     return this.#attempt.track(() => this.#attempt.step({ name, action, codec, policy }));
@@ -74,7 +76,7 @@ export class Job<T = unknown> extends Entity<T> {
 
   /** A step that changes the entity. Its result is committed with its changes, so they take effect exactly once. If it throws, they are discarded. */
   updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, codec = resultJson as Codec<NoInfer<R>>): Promise<R> {
-    return this.#attempt.track(() => this.#attempt.updateOnce({ name, action: () => change(this), codec }));
+    return this.#attempt.replayed(name, codec) ?? this.#attempt.track(() => this.#attempt.updateOnce({ name, action: () => change(this), codec }));
   }
 
   /** The stored result of a step, if it has one. It runs nothing, and locks the key like any read. */

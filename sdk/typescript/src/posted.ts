@@ -49,7 +49,7 @@ async function handleMessage(definition: Definition<unknown>, entity: Entity, bo
 
 async function run(definition: Definition<unknown>, caller: string, { request, response, read, respond }: Exchange): Promise<void> {
   const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key, isPosted: true });
-  const attempt = caller === 'job' ? new Attempt(session, header(request.headers, 'funk-steps') !== undefined) : undefined;
+  const attempt = caller === 'job' ? new Attempt(session, header(request.headers, 'funk-steps') !== undefined, header(request.headers, 'funk-replay') !== undefined) : undefined;
   const job = attempt && new Job(session, origin, definition, attempt);
   // A shutdown must not count as a crash of the job.
   const stop = () => respond(EXCUSED, 'the work was stopped', { connection: 'close' });

@@ -1,6 +1,7 @@
 // The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
 import { readFileSync } from 'node:fs';
 import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
+import { post } from './connections.js';
 import { CalleeError, FunkError, PlatformError } from './error.js';
 
 const MAX_BATCH_BYTES = 2 << 20;
@@ -26,10 +27,15 @@ export interface RequestOptions {
   onHead?: (headers: IncomingHttpHeaders) => void;
 }
 
+function locate(url: string): { port: string; path: string } {
+  const [, port, path] = /^http:\/\/127\.0\.0\.1:(\d+)(\/[0-9a-f]{32}[/?][!-~]*)$/.exec(url) ?? [];
+  if (!port || !path) throw new FunkError(500, 'the state URL is not from a funk proxy; let only the proxy reach this program');
+  return { port, path };
+}
+
 export function request(method: Method, url: string, { body = '', onHead, ...options }: RequestOptions = {}): Promise<{ text: string; headers: IncomingHttpHeaders }> {
   return new Promise((resolve, reject) => {
-    const [, port, path] = /^http:\/\/127\.0\.0\.1:(\d+)(\/[0-9a-f]{32}[/?].*)$/.exec(url) ?? [];
-    if (!path) throw new FunkError(500, 'the state URL is not from a funk proxy; let only the proxy reach this program');
+    const { port, path } = locate(url);
     const call = httpRequest({ ...options, host: '127.0.0.1', port, path, method, agent }, (response) => {
       const { statusCode = 500, headers } = response;
       const failure = () => (headers['funk-handled'] ? new CalleeError(statusCode, text, headers['content-type'] === 'application/json') : new PlatformError(statusCode, text));
@@ -81,7 +87,12 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
 /** Sends a batch, and returns the reply to its last operation. */
 export type SendBatch = (url: string, body: string) => Promise<Reply>;
 
-const sendBatch: SendBatch = async (url, body) => (JSON.parse((await request('POST', `${url}/batch`, { body })).text) as Reply[]).at(-1) ?? { status: 204 };
+const sendBatch: SendBatch = async (url, body) => {
+  const { port, path } = locate(`${url}/batch`);
+  const { status, text } = await post(port, path, body);
+  if (status >= 300) throw new PlatformError(status, text);
+  return (JSON.parse(text) as Reply[]).at(-1) ?? { status: 204 };
+};
 
 /** Runs the operations in as few batches as possible. Returns the reply to the last one. */
 export async function run(url: string, operations: string[], sendLast = sendBatch): Promise<Reply> {

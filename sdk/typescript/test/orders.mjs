@@ -5,7 +5,7 @@ import { setTimeout } from 'node:timers/promises';
 import { getRequestListener } from '@hono/node-server';
 import express from 'express';
 import Fastify from 'fastify';
-import { GiveUp, Kind, checkCron, message, nodeHandler, structured } from 'funk-cluster';
+import { GiveUp, Kind, bytes, checkCron, message, nodeHandler, structured } from 'funk-cluster';
 import { Hono } from 'hono';
 
 export const orders = new Kind('order');
@@ -40,6 +40,22 @@ processes.job('fulfil', async (job, timeout) => {
   const paid = await job.waitFor('payment', timeout ? { after: Number(timeout) } : undefined);
   await job.sleep('rest', { after: 0.05 });
   finish(job, [hold.getTime(), paid ?? 'timeout', await job.log('counted').indexes(), job.attempt]);
+});
+
+processes.job('replayed', async (job) => {
+  if (job.attempt === 1) await job.sendEvent('replayed', 'item', 1).then(() => job.sendEvent('replayed', 'item', 2));
+  let hasWaited = false;
+  setImmediate(() => (hasWaited = true));
+  // It fills a page by itself.
+  const large = await job.step('large', () => new Uint8Array(300_000).fill(255), bytes);
+  const outcomes = [large.at(-1), await job.updateOnce('small', () => 'é'), await job.waitFor('late', { after: 0 }), await job.nextEvent('item')];
+  note(job, [hasWaited, ...outcomes]);
+  job.log('attempts').append(job.attempt);
+  await job.step('commits', () => {});
+  if (job.attempt === 1) throw new Error('deliberate');
+  await job.rollback();
+  note(job, [(await job.log('attempts').indexes()).next, await job.nextEvent('item')]);
+  await job.step('small', () => {});
 });
 
 /** Each tries to get past a wait without its signal. */

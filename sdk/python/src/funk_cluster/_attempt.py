@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 from . import _running, _wire
 from ._codec import Codec, load
 from ._errors import CutOff, GiveUp, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._replay import Replay
 from ._session import Session, Suspended
 from ._tasks import start_thread
 from ._wire import EXCUSED, FunkError, Pause, Steps, T, body_of, named, operation, query
@@ -68,8 +69,8 @@ class Attempt:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._lock = threading.RLock()
-        # Completed and replaced whenever one of the following fields changes.
-        self._changed: Future[None] = Future()
+        # Completed when one of the following fields changes. It exists only while a branch may wait for that.
+        self._changed: Future[None] | None = None
         # The steps and waits that have begun and not ended, and how many of them are pending.
         self._open = self._pending = 0
         self._steps: set[str] = set()
@@ -86,6 +87,7 @@ class Attempt:
         self._raising: list[float] = []
         # The steps whose cancellation needs no record: those of a race, and those that have an error.
         self._recorded: set[str] = set()
+        self._replay = Replay()
         self._turns = 0
         self._task: object = None
         self._has_returned = False
@@ -99,15 +101,23 @@ class Attempt:
             if opened:
                 self._active_at = time.monotonic()
             self._pending += pending
-            changed, self._changed = self._changed, Future()
-        changed.set_result(None)
+            changed, self._changed = self._changed, None
+        if changed:
+            changed.set_result(None)
+
+    def _next_change(self) -> Future[None]:
+        with self._lock:
+            self._changed = self._changed or Future()
+            return self._changed
 
     async def beside(self, steps: Steps[T]) -> T:
         """Runs what is no part of the transaction."""
         return await _wire.arun(steps) if _wire.is_in_event_loop() else _wire.run(steps)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        while (changed := self._changed) and not condition():
+        if condition():
+            return
+        while (changed := self._next_change()) and not condition():
             await self.beside(_pause(60, changed))
 
     async def _run(self, steps: Steps[T]) -> T:
@@ -178,8 +188,18 @@ class Attempt:
         return data
 
     def decode(self, model: Any, data: bytes) -> Any:
-        with self._or_abort(), self._session.reading():
+        try:
             return load(model, data)
+        except Exception:
+            # Only now, because entering these takes longer than replaying a step.
+            with self._or_abort(), self._session.reading():
+                raise
+
+    async def load_replay(self) -> None:
+        has_more = True
+        while has_more:
+            self._replay.add(page := await self._session.arun(self._session.read_outcomes()))
+            has_more = page["more"]
 
     def require_workflows(self) -> None:
         if not self._session.has_workflows:
@@ -213,7 +233,7 @@ class Attempt:
         try:
             deadline = time.monotonic() + POLL_INTERVAL
             while not (self.error or self._session.is_waiting):
-                changed = self._changed
+                changed = self._next_change()
                 if is_idle():
                     await self._settle()
                     if is_idle() and not self.error:
@@ -240,11 +260,15 @@ class Attempt:
         await self.beside(_pause(SETTLING_TIME))
 
     async def step(self, name: str, action: Action, model: Any, policy: Mapping[str, str] | None = None, *, is_update: bool = False) -> Any:
+        if self._holder is None and not self.error and self._session.is_settled and (data := self._replay.take_result(name)) is not None:
+            self._active_at = time.monotonic()
+            return self.decode(model, data)
         with self._opened():
             with self._or_abort(), self._lock:
                 path = named("steps", name)
                 if name in self._steps:
                     raise FunkError(500, f"the job runs the step {name!r} twice at once; give each its own name")
+                self._replay.check_unused("steps", name)
                 if policy:
                     self.require_workflows()
                 self._steps.add(name)
@@ -252,6 +276,7 @@ class Attempt:
                 async with self.turn() if is_update else nullcontext():
                     while (data := await self._try(name, path, action, model, policy, is_update)) is None:
                         await self._idle()
+                self._replay.note_ended("steps", name)
                 return self.decode(model, data)
             except (Exception, asyncio.CancelledError) as error:
                 self._raised.pop(name, None)
@@ -272,7 +297,14 @@ class Attempt:
         def others() -> int:
             return 0 if is_exclusive else len(self._running) - 1
 
-        while (reply := await self._commit("POST", path + "?errors=true" * session.has_workflows))["status"] == NOT_STORED:
+        while True:
+            async with self.turn():
+                # Another branch may have had the turn when this step was called.
+                if session.is_settled and (data := self._replay.take_result(name)) is not None:
+                    return data
+                reply = await self._commit("POST", path + "?errors=true" * session.has_workflows)
+            if reply["status"] != NOT_STORED:
+                break
             if name in self._lost:
                 raise Suspended
             self._running.add(name)
@@ -297,10 +329,10 @@ class Attempt:
                 self._running.discard(name)
         if reply["status"] == FAILED:
             self._recorded.add(name)
-            raise await self._replay(body_of(reply))
+            raise await self._stored_error(body_of(reply))
         return None if reply["status"] == PENDING else body_of(reply)
 
-    async def _replay(self, stored: bytes) -> Exception:
+    async def _stored_error(self, stored: bytes) -> Exception:
         with self._or_abort(), self._session.reading():
             error, at = load_error(stored), time_of_error(stored)
         if isinstance(error, CutOff):
@@ -339,6 +371,7 @@ class Attempt:
                 self.abort(error)
             if not (isinstance(error, Exception) and session.has_workflows):
                 return False
+            self._replay.stop()
             parameters = query(policy) if policy and not reason_to_give_up(error) else ""
             stored = b"" if isinstance(error, NotYet) else store_error(error)
             if (await self._commit("PUT", f"/steps/{name}/error{parameters}", stored, others=others()))["status"] == PENDING:
@@ -353,10 +386,15 @@ class Attempt:
         session = self._session
         with self._opened():
             with self._or_abort(), self._lock:
-                path = named(resource, name) + query({"after": after, "poll": "true" if session.has_workflows else None}).removesuffix("?")
+                self._replay.check_unused(resource, name)
+                skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
+                path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true" if session.has_workflows else None}).removesuffix("?")
                 if self._wait is not None:
                     advice = "use race() for the first of them, or wait for one after the other"
                     raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
+                if self._holder is None and session.is_settled and (reply := self._replay.take_wait(resource, name)):
+                    self._replay.note_ended(resource, name)
+                    return reply
                 self._wait = name
             try:
                 # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
@@ -366,6 +404,8 @@ class Attempt:
                 while (reply := await self._commit("POST", path, body))["status"] == PENDING:
                     await self._idle(is_due := is_due or start())
             except asyncio.CancelledError:
+                # The proxy may have counted an event that this wait has not returned.
+                self._replay.stop()
                 session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
                 raise
             finally:
@@ -373,6 +413,7 @@ class Attempt:
             if reply["status"] == WAITING:
                 session.is_waiting = True
                 raise Suspended
+            self._replay.note_ended(resource, name)
             return reply
 
     async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Callable[[], Coroutine[Any, Any, Any]]], after: str | None) -> Reply | None:

@@ -185,7 +185,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
     async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
         """See `Job.step`."""
-        return await self._attempt.step(name, action, model, retry_policy(retries))
+        return await self._attempt.step(name, action, model, retry_policy(retries) if retries else None)
 
     @overload
     async def update_once(self, name: str, change: Callable[[V], Awaitable[T]], model: Any = Any) -> T: ...

@@ -101,7 +101,7 @@ async def _run(session: Session, header: Callable[[str], str], body: bytes) -> b
     if session.caller == "index":
         await session.arun(session.write_terms())
     elif session.caller == "job":
-        await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")))
+        await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")), has_replay=bool(header("funk-replay")))
     elif session.caller == "timer":
         handler = kind._handler("timer", header("funk-timer"))
         await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, header("funk-timer")))
@@ -130,7 +130,7 @@ async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> byte
     return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
 
-async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> None:
+async def _run_job(session: Session, kind: Kind, name: str, failure: str, *, has_replay: bool) -> None:
     try:
         own = kind._handler("job", name)
     except FunkError as error:
@@ -141,6 +141,8 @@ async def _run_job(session: Session, kind: Kind, name: str, failure: str) -> Non
         with suppress(TimeoutError):
             await asyncio.wait_for(earlier.drained(), MAX_OVERLAP_WAIT)
     attempt = _attempts[kind.name, session.key, name] = Attempt(session)
+    if has_replay:
+        await attempt.load_replay()
     arguments = [failure] if failure else _suffix(handler, name)
     await attempt.run(_invoke(handler, AsyncJob(session, name, attempt), Job(session, name, attempt), arguments), may_give_up=not failure)
 

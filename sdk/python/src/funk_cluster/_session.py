@@ -182,6 +182,12 @@ class Session:
     def is_in_transaction(self) -> bool:
         return self._is_locked or bool(self._writes or self._tracked)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether a commit would have nothing to do, and would succeed."""
+        has_ended = self.failure or self.is_waiting or self._is_closed
+        return not (has_ended or self._callbacks or self.cancellations or self.is_in_transaction or self.is_busy)
+
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Notes an error of decoding. Another version of the program may have written the data, so a job uses up no attempt."""
@@ -378,6 +384,11 @@ class Session:
         self._has_sent_writes = self._is_pending = self._is_locked = False
         self._due_callbacks += callbacks
         return replies[-1]
+
+    def read_outcomes(self) -> Steps[Any]:
+        """The next page of what earlier attempts of the job have stored."""
+        with self._recording_failure():
+            return (yield from post(f"{self._url}/replay")).json()
 
     def write_terms(self) -> Steps[None]:
         """For the proxy, which is building an index."""

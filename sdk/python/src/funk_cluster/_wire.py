@@ -116,8 +116,8 @@ def query(parameters: Mapping[str, str | float | None]) -> str:
 
 def operation(method: str, path: str, body: bytes = b"") -> str:
     """An element of a batch, in ASCII."""
-    content = {"base64": base64.b64encode(body).decode()} if body else {}
-    return json.dumps({"method": method, "path": path, **content}, separators=(",", ":"))
+    content = f',"base64":"{base64.b64encode(body).decode()}"' if body else ""
+    return f'{{"method":"{method}","path":{json.dumps(path)}{content}}}'
 
 
 def batches(operations: Sequence[str]) -> Iterator[str]:

@@ -226,3 +226,23 @@ async def cancelling(job: AsyncJob) -> None:
     await job.step("outer", lambda _: job.sleep("pause", 0.3))
     await asyncio.gather(job.wait_for("go"), slowly())
     job.set_result(seen)
+
+
+@flows.job("replayed")
+async def replayed(job: AsyncJob) -> None:
+    for number in (1, 2) * (job.attempt == 1):
+        await job.send_event("replayed", "item", number)
+    has_waited = asyncio.Event()
+    asyncio.get_running_loop().call_soon(has_waited.set)
+    # It fills a page by itself.
+    large = await job.step("large", lambda _: b"\xff" * 300_000, bytes)
+    outcomes = [large[-1], await job.update_once("small", lambda _: "é"), await job.wait_for("late", timeout=0), await job.next_event("item")]
+    await job.step("reserve", Hold, Hold)
+    job.log("notes", str).append(f"{has_waited.is_set()} {outcomes}")
+    await job.step("commits", lambda _: None)
+    if job.attempt == 1:
+        raise ConnectionError
+    await job.rollback()
+    job.log("notes", str).append(f"event {await job.next_event('item')}")
+    await job.commit()
+    await job.step("small", lambda _: None)
