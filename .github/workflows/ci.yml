@@ -54,6 +54,12 @@ jobs:
           go-version: stable
           cache: false
 
+      # The benchmarks run Restate's SDK.
+      - if: ${{ !cancelled() && env.FULL == 'true' }}
+        uses: actions/setup-node@v5
+        with:
+          node-version: 22
+
       - name: Full tier
         if: ${{ !cancelled() && env.FULL == 'true' }}
         run: |

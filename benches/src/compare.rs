@@ -181,15 +181,25 @@ impl Bench {
     ) -> Result<(), Failure> {
         let line = format!("{what}, beside {rival}");
         let is_wanted = self.wants(&line) && (!self.is_overview || overview::shows(&what, rival));
-        let row = match is_wanted {
-            true => Some(self.measure(what, turns, ours, rival, theirs).await?),
-            false => None,
-        };
-        if let Some(Section::Group(group)) = self.sections.last_mut() {
-            group.is_partial |= !is_wanted;
-            group.rows.extend(row);
+        if is_wanted {
+            let row = self.measure(what, turns, ours, rival, theirs).await?;
+            self.add(row);
+        } else if let Some(Section::Group(group)) = self.sections.last_mut() {
+            group.is_partial = true;
         }
         Ok(())
+    }
+
+    /// Prints a comparison, and adds it to the last group.
+    pub(crate) fn add(&mut self, row: Row) {
+        let [ours, theirs, ratio] = row.figures(false);
+        println!(
+            "{}: {ours}, {} {theirs}, {ratio} times as fast",
+            row.what, row.rival
+        );
+        if let Some(Section::Group(group)) = self.sections.last_mut() {
+            group.rows.push(row);
+        }
     }
 
     async fn measure(
@@ -216,18 +226,12 @@ impl Bench {
                 their_times.push(their.as_secs_f64());
             }
         }
-        let row = Row {
+        Ok(Row {
             what,
             ours: Duration::from_secs_f64(median(our_times)),
             rival,
             theirs: Duration::from_secs_f64(median(their_times)),
-        };
-        let [ours, theirs, ratio] = row.figures(false);
-        println!(
-            "{}: {ours}, {rival} {theirs}, {ratio} times as fast",
-            row.what
-        );
-        Ok(row)
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use funk_harness::postgres_server::Postgres;
 use funk_state::{EntitiesBuilder, Entity, Index, Kind};
 use serde::{Deserialize, Serialize};
 
-use super::nodes::{DEADLINE, Nodes, Operation, load};
+use super::nodes::{Count, DEADLINE, Nodes, Operation, load};
 use super::transfers::connect;
 use super::{IN_FLIGHT, KEYS, start_postgres, turn};
 use crate::Failure;
@@ -160,6 +160,41 @@ fn pages(nodes: &Arc<Nodes>, has_states: bool) -> Operation {
     })
 }
 
+/// Each node asks for pages, and for a loaded entity that another node owns.
+async fn compare_with_read(
+    bench: &mut Bench,
+    nodes: &Arc<Nodes>,
+    store: &str,
+) -> Result<(), Failure> {
+    let remote_key = |node: &funk::Cluster| {
+        let is_remote = |key: &String| {
+            node.shard_of(key.as_bytes())
+                .is_some_and(|shard| node.guard(shard).is_none())
+        };
+        (0..KEYS)
+            .map(name)
+            .find(is_remote)
+            .ok_or("one node has all keys")
+    };
+    let keys: Vec<_> = nodes
+        .clusters
+        .iter()
+        .map(remote_key)
+        .collect::<Result<_, _>>()?;
+    let clients = nodes.clients.clone();
+    let read: Operation = Arc::new(move |_, node| {
+        let ask = clients[node as usize].ask(keys[node as usize].clone(), Count::Read);
+        Box::pin(async move { Ok(ask.deadline(DEADLINE).await.map(drop)?) })
+    });
+    let (page, duration) = (pages(nodes, false), Duration::from_millis(100));
+    let ours = async || turn(&page, 1, 3, duration).await;
+    let theirs = async || turn(&read, 1, 3, duration).await;
+    let what = format!("a page of 50 keys from {store}, one at a time");
+    bench
+        .compare(what, 21, ours, "a forwarded read", theirs)
+        .await
+}
+
 async fn compare_writes(bench: &mut Bench, nodes: &Arc<Nodes>, store: &str) -> Result<(), Failure> {
     let duration = Duration::from_millis(400);
     for (what, edit) in [("one term", Edit::NextStatus), ("no term", Edit::Visit)] {
@@ -187,6 +222,7 @@ pub(crate) async fn run_indexes(bench: &mut Bench) -> Result<(), Failure> {
         let (small, large, orders) = (start_postgres()?, start_postgres()?, orders / divisor);
         let few = start(&small, is_log, KEYS).await?;
         compare_writes(bench, &few, store).await?;
+        compare_with_read(bench, &few, store).await?;
         if bench.wants("pages of 50 keys, states") {
             let many = start(&large, is_log, orders).await?;
             for (what, has_states) in [("keys", false), ("states", true)] {

@@ -3,12 +3,14 @@
 mod counts;
 mod indexes;
 mod keyed;
+mod listing;
 mod nodes;
 mod proxies;
 mod rooms;
 mod scale;
 mod transfers;
 mod waiting;
+mod workflows;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,9 +25,11 @@ pub(crate) use counts::run_counts;
 use funk_harness::postgres_server::Postgres;
 pub(crate) use indexes::run_indexes;
 pub(crate) use keyed::run_keyed;
+pub(crate) use listing::run_listing;
 use nodes::{Count, DEADLINE, Nodes, Operation, load};
 pub(crate) use proxies::run_node;
 pub(crate) use waiting::run_waiting_jobs;
+pub(crate) use workflows::run_workflows;
 
 const IN_FLIGHT: u64 = 64;
 const KEYS: u64 = 1_000;

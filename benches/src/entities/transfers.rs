@@ -37,21 +37,24 @@ enum Payment {
 }
 
 impl Message for Payment {
-    type Reply = ();
+    type Reply = i64;
 }
 
 pub(super) fn kind() -> Kind<i64> {
-    Kind::new("account").on(async |mut account: Entity<i64>, payment| match payment {
-        Payment::Debit { to } => {
-            *account -= 1;
-            account.send(to.to_string(), Payment::Credit { to });
+    Kind::new("account").on(async |mut account: Entity<i64>, payment| {
+        match payment {
+            Payment::Debit { to } => {
+                *account -= 1;
+                account.send(to.to_string(), Payment::Credit { to });
+            }
+            Payment::Credit { to } => {
+                *account += 1;
+                LAST_CREDITED.store(to, Relaxed);
+                CREDITS.fetch_add(1, Relaxed);
+            }
+            Payment::Check => {}
         }
-        Payment::Credit { to } => {
-            *account += 1;
-            LAST_CREDITED.store(to, Relaxed);
-            CREDITS.fetch_add(1, Relaxed);
-        }
-        Payment::Check => {}
+        *account
     })
 }
 
@@ -135,7 +138,7 @@ pub(super) async fn run(
     let debit: Operation = Arc::new(move |lane, transfer| {
         let [from, to] = accounts(transfer);
         let ask = clients[lane as usize % 3].ask(from.to_string(), Payment::Debit { to });
-        Box::pin(async move { Ok(ask.deadline(DEADLINE).await?) })
+        Box::pin(async move { Ok(ask.deadline(DEADLINE).await.map(drop)?) })
     });
     let credited = async || {
         while CREDITS.load(Relaxed) < count {
@@ -144,7 +147,8 @@ pub(super) async fn run(
         // A read waits until what it has seen is durable.
         Ok(nodes.clients[0]
             .ask(LAST_CREDITED.load(Relaxed).to_string(), Payment::Check)
-            .await?)
+            .await
+            .map(drop)?)
     };
     let ours = async || turn(count, &debit, credited()).await;
     let theirs = async || {
@@ -160,5 +164,23 @@ pub(super) async fn run(
             "an outbox table with 8 `SKIP LOCKED` workers",
             theirs,
         )
-        .await
+        .await?;
+    check_totals(nodes, outbox).await
+}
+
+/// Each debit has had one credit.
+async fn check_totals(nodes: &Nodes, outbox: &Outbox) -> Result<(), Failure> {
+    let mut ours = 0;
+    for key in 0..KEYS {
+        ours += nodes.clients[0]
+            .ask(key.to_string(), Payment::Check)
+            .await?;
+    }
+    let total = outbox.workers[0]
+        .0
+        .query_one("SELECT sum(balance)::bigint FROM accounts", &[]);
+    match (ours, total.await?.get::<_, i64>(0)) {
+        (0, 0) => Ok(()),
+        totals => Err(format!("the balances add up to {totals:?}, not to zero").into()),
+    }
 }

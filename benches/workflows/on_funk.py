@@ -1,0 +1,64 @@
+"""The workflows of run.py, with the Python SDK."""
+
+import asyncio
+import os
+import uuid
+from collections import Counter
+from functools import partial
+from typing import Annotated
+
+import uvicorn
+from fastapi import FastAPI
+from funk_cluster import AsyncJob, Kind
+from funk_cluster.fastapi import AsyncEntity, install
+
+flows = Kind("flow", int)
+counts: Counter[str] = Counter()
+# The request that waits for each job to get an event. It is in this process, because it has the job's key.
+wakers: dict[str, asyncio.Future[list[int]]] = {}
+
+
+async def act(number: int, _id: str) -> int:
+    counts["actions"] += 1
+    return number
+
+
+async def add_up(job: AsyncJob, steps: int) -> int:
+    return sum([await job.step(f"add-{number}", partial(act, number)) for number in range(1, steps + 1)])
+
+
+async def short(job: AsyncJob) -> None:
+    job.set_result(await add_up(job, 5))
+
+
+async def long(job: AsyncJob, steps: str) -> None:
+    counts["attempts"] += 1
+    attempt, total = counts["attempts"], await add_up(job, int(steps))
+    while True:
+        if waker := wakers.pop(await job.next_event("wake"), None):
+            waker.set_result([total, attempt])
+
+
+async def run(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> int:
+    flow.start_job("short")
+    await flow.commit()
+    return int(await flows.job_result(flow.key, "short", timeout=120))
+
+
+async def wake(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> list[int]:
+    job, event = f"long:{flow.key}", str(uuid.uuid4())
+    woken = wakers[event] = asyncio.Future()
+    flow.ensure_job(job)
+    await flow.send_event(job, "wake", event)
+    await flow.commit()
+    return await woken
+
+
+flows.job("short")(short)
+flows.job("long")(long)
+app = FastAPI()
+install(app, [flows])
+app.post("/flows/{key}/run")(run)
+app.post("/flows/{key}/wake")(wake)
+app.get("/actions")(lambda: counts["actions"])
+uvicorn.run(app, host="127.0.0.1", port=int(os.environ["PORT"]), log_level="warning")
