@@ -49,7 +49,7 @@ export function cancelAtShutdown(controller: AbortController, response?: ServerR
 export function cancelWith(response: ServerResponse, controller: AbortController, isJob: boolean): void {
   const closed = () => void (response.writableEnded || abort(controller, CANCELLED));
   if (response.destroyed) return closed();
-  response.on('close', closed);
+  response.once('close', closed);
   if (isJob) response.once('close', cancelAtShutdown(controller, response));
 }
 

@@ -51,7 +51,7 @@ processes.job('replayed', async (job) => {
   const outcomes = [large.at(-1), await job.updateOnce('small', () => 'é'), await job.waitFor('late', { after: 0 }), await job.nextEvent('item')];
   note(job, [hasWaited, ...outcomes]);
   job.log('attempts').append(job.attempt);
-  await job.step('commits', () => {});
+  await job.step('reserve', () => 7);
   if (job.attempt === 1) throw new Error('deliberate');
   await job.rollback();
   note(job, [(await job.log('attempts').indexes()).next, await job.nextEvent('item')]);

@@ -392,9 +392,9 @@ class Attempt:
                 if self._wait is not None:
                     advice = "use race() for the first of them, or wait for one after the other"
                     raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
-                if self._holder is None and session.is_settled and (reply := self._replay.take_wait(resource, name)):
+                if self._holder is None and session.is_settled and (replayed := self._replay.take_wait(resource, name)):
                     self._replay.note_ended(resource, name)
-                    return reply
+                    return replayed
                 self._wait = name
             try:
                 # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
