@@ -14,6 +14,8 @@ const BACKUP: Bound = Bound::linear(4 << 20, 512);
 ///
 /// For collections: `v` for a row's value, `m` for a durable message, `k` for a key in a store, and `i` for the id of an event.
 /// For the feed: `f` for a frame, and `o` for a position.
+///
+/// For periods of receipts: `D` for a directory, `S` for a summary, and `R` for a receipt.
 pub fn decoders(bytes: &[u8]) {
     accepts(bytes);
 }
@@ -32,6 +34,9 @@ fn accepts(bytes: &[u8]) -> bool {
         [b'k', rest @ ..] => round_trip(fuzzing::reencode_key, rest).is_some(),
         [b't', rest @ ..] => round_trip(fuzzing::reencode_term, rest).is_some(),
         [b'x', rest @ ..] => round_trip(fuzzing::reencode_catalog, rest).is_some(),
+        [b'D', rest @ ..] => round_trip(fuzzing::reencode_directory, rest).is_some(),
+        [b'S', rest @ ..] => round_trip(fuzzing::reencode_summary, rest).is_some(),
+        [b'R', rest @ ..] => round_trip(fuzzing::reencode_receipt, rest).is_some(),
         [b'i', rest @ ..] => round_trip(fuzzing::reencode_position, rest).is_some(),
         [b'f', rest @ ..] => round_trip(fuzzing::reencode_feed_frame, rest).is_some(),
         [b'o', rest @ ..] => round_trip(fuzzing::reencode_feed_position, rest).is_some(),

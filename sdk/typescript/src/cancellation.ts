@@ -21,6 +21,16 @@ function shutDown(signal: NodeJS.Signals): void {
   if (process.listenerCount(signal) === 0) setTimeout(() => process.kill(process.pid, signal), EXIT_DELAY_MS);
 }
 
+/** Node creates a signal on its first use, which is slow. Most requests only need to know whether they were aborted. */
+export class Controller extends AbortController {
+  isAborted = false;
+
+  override abort(reason?: unknown): void {
+    this.isAborted = true;
+    super.abort(reason);
+  }
+}
+
 const abort = (controller: AbortController, reason: string) => controller.abort(new DOMException(reason, 'AbortError'));
 const CANCELLED = 'the work was cancelled, or has moved to another node';
 

@@ -1,6 +1,6 @@
 //! A shard's changes under one claim, in the order in which they are committed (rules E2, E4 and E5).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use funk::ShardId;
@@ -19,6 +19,8 @@ struct Unsent {
     /// By key, which determines the shard. An entity can change a row of an index several times in one batch.
     deliveries: BTreeMap<Bytes, (ShardId, Change)>,
     removed: Removed,
+    /// Keys that do not exist before this batch, so that it need not delete them (rule E37).
+    created: BTreeSet<Bytes>,
     bytes: usize,
 }
 
@@ -136,11 +138,27 @@ impl Batches {
         for change in changes {
             let is_deletion = change.value.is_none();
             match batch.changes.insert(change.key.clone(), change) {
-                Some(old) if is_deletion && may_be_entry(&old) => batch.removed.rows.push(old),
+                Some(old)
+                    if is_deletion && may_be_entry(&old) && !batch.created.contains(&old.key) =>
+                {
+                    batch.removed.rows.push(old)
+                }
                 replaced => batch.bytes -= replaced.map_or(0, |old| old.bytes()),
             }
         }
         self.last()
+    }
+
+    /// Whether the batch that takes changes has one of this key.
+    pub(super) fn has_change(&self, key: &Bytes) -> bool {
+        let batch = self.unsent.back();
+        batch.is_some_and(|batch| batch.changes.contains_key(key))
+    }
+
+    /// These keys of the last append do not exist before its batch.
+    pub(super) fn mark_created(&mut self, keys: Vec<Bytes>) {
+        let batch = self.unsent.back_mut().expect("it follows an append");
+        batch.created.extend(keys);
     }
 
     /// The number of the latest batch.
@@ -158,11 +176,13 @@ impl Batches {
         let fence = Fence::new(self.claim.epoch, self.last_sent);
         self.last_sent += 1;
         self.removed_in_flight = batch.removed;
+        let has_effect =
+            |change: &Change| change.value.is_some() || !batch.created.contains(&change.key);
         Some(Batch {
             stamp: None,
             shard,
             fence,
-            changes: batch.changes.into_values().collect(),
+            changes: batch.changes.into_values().filter(has_effect).collect(),
             deliveries: batch.deliveries.into_values().collect(),
         })
     }

@@ -8,6 +8,7 @@ mod handlers;
 mod plan;
 mod probes;
 mod proxied;
+mod receipts;
 mod repairs;
 mod rooms;
 mod settled;

@@ -7,6 +7,7 @@
 //! | [`feed`] | whether commits are recorded, and in which timeline |
 //! | [`operations`] | suspensions, backups and restores |
 
+mod backup;
 mod check;
 pub(crate) mod feed;
 pub(super) mod operations;
@@ -118,6 +119,7 @@ impl Standing {
 struct Backup {
     id: u64,
     snapshot: Arc<dyn Snapshot>,
+    pages: Arc<backup::Pages>,
     used_at: Time,
 }
 
