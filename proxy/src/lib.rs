@@ -13,6 +13,7 @@
 //! | `overload` | sets up the shedding of load |
 //! | `health` | probes the program |
 //! | `hooks` | notifies the program of the shards that it gains and loses |
+//! | `gateway` | a proxy without a program, which has only `front` and `routing` |
 #![allow(
     clippy::disallowed_methods,
     reason = "the proxy talks to real processes and is never simulated, so it uses the machine's own clock and tasks"
@@ -26,6 +27,7 @@
 mod error;
 mod files;
 mod front;
+mod gateway;
 mod headers;
 mod health;
 mod hooks;
@@ -44,6 +46,7 @@ mod upstream;
 
 pub use error::StartError;
 pub use front::{LineQueue, StartWriter};
+pub use gateway::Gateway;
 pub use routing::declared::{DeclaredRoutes, RoutesError};
 pub use start::{Options, Proxy, ProxyService, Saves};
 pub use state::fuzzing::parse_state_request;

@@ -31,14 +31,14 @@ use crate::upstream::client::{self, Client, ClientArgs};
 #[derive(Args, Clone, Debug)]
 pub struct Options {
     #[command(flatten)]
-    front: FrontArgs,
+    pub(crate) front: FrontArgs,
     #[command(flatten)]
     client: ClientArgs,
     #[command(flatten)]
-    routing: RoutingArgs,
+    pub(crate) routing: RoutingArgs,
     /// Timeout until a response begins, in seconds; gRPC clients set their own
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
-    deadline: Duration,
+    pub(crate) deadline: Duration,
     /// Path of the program to which shards are posted before they are served, or grpc:/SERVICE/METHOD
     #[arg(long, value_name = "PATH", value_parser = client::parse_hook)]
     acquire: Option<String>,
@@ -56,11 +56,18 @@ pub struct Options {
 }
 
 impl Options {
+    /// Whether they describe a [`Proxy`], or else a [`Gateway`](crate::Gateway).
+    pub fn has_program(&self) -> bool {
+        self.client.has_upstream()
+    }
+
     /// Rejects what [`Proxy::bind`] would, as far as that takes no network and writes no file.
     pub fn verify(self) -> Result<(), StartError> {
-        self.client.verify()?;
         self.front.verify()?;
-        self.state.verify(self.client.host())?;
+        if self.has_program() {
+            self.client.verify()?;
+            self.state.verify(self.client.host())?;
+        }
         let routing = Routing::new(self.routing, self.deadline, Reserved::new([""; 0]));
         routing.map(drop).map_err(StartError::Setting)
     }
@@ -180,10 +187,7 @@ impl Proxy {
         self.state.share(limiter.as_ref());
         let routes = self.routing.complete();
         health::monitor(cluster, self.upstream, self.health, self.deadline, routes);
-        let layer = ShardLayer::new(cluster.clone(), no_key)
-            .try_next_owner()
-            .hold_requests(Holding::Always)
-            .manage_streams();
+        let layer = layer(cluster);
         let layer = self.state.start(cluster, self.state_listener, layer);
         let sharded = layer.around(Limiter::around(limiter, self.state.clone()));
         let routed = self.routing.around(cluster.clone(), sharded.clone());
@@ -195,4 +199,11 @@ impl Proxy {
         };
         (cluster.spawn_supervised("the HTTP server", serve), saves)
     }
+}
+
+pub(crate) fn layer(cluster: &Cluster) -> ShardLayer {
+    ShardLayer::new(cluster.clone(), no_key)
+        .try_next_owner()
+        .hold_requests(Holding::Always)
+        .manage_streams()
 }

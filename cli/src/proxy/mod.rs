@@ -8,10 +8,10 @@ use clap::Args;
 use funk::runtime::Environment;
 use funk_cluster::internal::open_files;
 use funk_cluster::internal::web::Web;
-use funk_proxy::{Options, Proxy};
+use funk_proxy::{Gateway, Options, Proxy};
 
 use crate::arguments::{HostPort, host_port_or_port};
-use crate::failure::Failure;
+use crate::failure::{Failure, from_proxy};
 use crate::node::{self, NodeArgs};
 use crate::output;
 
@@ -34,7 +34,7 @@ A request whose key servers could read in two ways gets 400. For a session id th
 What the program keeps only in memory is lost or stale after a move of a shard; --export and --import carry it through planned moves
 only. Use --state, or a store of your own that rejects older fencing tokens than the one in the request header `funk-epoch`.
 
-A proxy has shards, and is ready, only while its program is healthy.
+A proxy has shards, and is ready, only while its program is healthy. With --non-member and without --upstream it is a gateway.
 
 Every flag can also be set by an environment variable (FUNK_UPSTREAM for --upstream) or in the TOML file of --config.
 `funk config check` shows the effective values and their sources.
@@ -63,15 +63,27 @@ pub(crate) struct ProxyArgs {
     node_http_host: Vec<String>,
 }
 
+enum Bound {
+    Proxy(Box<Proxy>),
+    Gateway(Box<Gateway>),
+}
+
 pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     open_files::raise_limit();
-    let (proxy, service) = Proxy::bind(
+    let (options, files, log) = (
         arguments.proxy,
         open_files::limit(),
         output::queue_access_log,
-    )
-    .await
-    .map_err(crate::failure::from_proxy)?;
+    );
+    let (bound, service) = if options.has_program() {
+        let (proxy, service) = Proxy::bind(options, files, log).await.map_err(from_proxy)?;
+        (Bound::Proxy(proxy.into()), Some(service))
+    } else {
+        let gateway = Gateway::bind(options, files, log)
+            .await
+            .map_err(from_proxy)?;
+        (Bound::Gateway(gateway.into()), None)
+    };
     let web = match &arguments.node_http {
         Some(address) => Some(Web::bind("--node-http", address, arguments.node_http_host).await?),
         None => None,
@@ -79,16 +91,24 @@ pub(crate) async fn run(arguments: ProxyArgs) -> Result<u8, Failure> {
     let mut server = None;
     let status = node::run_with(
         arguments.node,
-        |builder, _| service.install(builder),
+        |builder, _| match service {
+            Some(service) => service.install(builder),
+            None => builder,
+        },
         |cluster, lines| {
-            let address = proxy.address();
-            let (task, saves) = proxy.start(cluster);
+            let (address, task, saves) = match bound {
+                Bound::Proxy(proxy) => {
+                    let (address, (task, saves)) = (proxy.address(), proxy.start(cluster));
+                    (address, task, Some(saves))
+                }
+                Bound::Gateway(gateway) => (gateway.address(), gateway.start(cluster), None),
+            };
             server = Some(task);
             lines.serves_http(address);
             if let Some(web) = web {
                 lines.serves_health(web.serve(cluster));
             }
-            Some(saves)
+            saves
         },
     );
     let status = status.await;

@@ -141,7 +141,7 @@ impl Settings {
 
     /// Validates the proxy's own settings together.
     pub(crate) fn verify(&self) -> Result<(), Failure> {
-        let arguments = parse(self.as_flags(|_| true))?;
+        let arguments = parse(self.as_flags(|_| true), &self.node)?;
         arguments.proxy.verify().map_err(crate::failure::from_proxy)
     }
 
@@ -196,14 +196,16 @@ pub(crate) fn complete(words: &[OsString]) -> Result<ProxyArgs, Failure> {
         GivenFlags::from_arg_matches(&matches).map_err(rejected)?,
     )?;
     let added = settings.as_flags(|origin| *origin != Origin::Given);
-    let mut arguments = parse([&added, words].concat())?;
+    let mut arguments = parse([&added, words].concat(), &settings.node)?;
     // The file may be a pipe, which can be read only once.
     arguments.node.loaded = Some(settings.node);
     Ok(arguments)
 }
 
-fn parse(words: Vec<OsString>) -> Result<ProxyArgs, Failure> {
-    let matches = ProxyArgs::augment_args(command()).try_get_matches_from(words);
+fn parse(words: Vec<OsString>, node: &Loaded) -> Result<ProxyArgs, Failure> {
+    let matches = ProxyArgs::augment_args(command())
+        .mut_arg("upstream", |flag| flag.required(!node.config.non_member))
+        .try_get_matches_from(words);
     matches
         .and_then(|matches| ProxyArgs::from_arg_matches(&matches))
         .map_err(rejected)

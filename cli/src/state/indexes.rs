@@ -10,7 +10,7 @@ use crate::failure::Failure;
 #[derive(Args, Debug)]
 pub(super) struct FindArgs {
     /// Name of the kind
-    kind: String,
+    pub(super) kind: String,
     /// Name of the index; without it the keys are listed, and the conditions apply to them
     index: Option<String>,
     /// Only this term

@@ -1,33 +1,21 @@
 //! `funk state messages --rejected`, `resend` and `discard --rejected`.
 
-use std::pin::pin;
-
-use funk_state::{EntityClient, Error, RejectedMessage};
-use futures_util::{Stream, TryStreamExt};
+use funk_state::{EntityClient, RejectedMessage};
+use futures_util::TryStreamExt;
 
 use super::kind_and_key;
+use super::shards::Item;
 use crate::failure::Failure;
 
-pub(super) async fn print(
-    messages: impl Stream<Item = Result<RejectedMessage, Error>>,
-    json: bool,
-) -> Result<u8, Failure> {
-    let mut messages = pin!(messages);
-    while let Some(message) = messages.try_next().await.map_err(Failure::error)? {
-        let line = match json {
-            true => serde_json::to_string(&message).map_err(Failure::error)?,
-            false => format!(
-                "{} {} was rejected: {}",
-                kind_and_key(&message.entity),
-                message.id,
-                message.reason
-            ),
-        };
-        if !crate::write_on([line])? {
-            break;
-        }
+impl Item for RejectedMessage {
+    fn text(&self) -> String {
+        format!(
+            "{} {} was rejected: {}",
+            kind_and_key(&self.entity),
+            self.id,
+            self.reason
+        )
     }
-    Ok(0)
 }
 
 pub(super) enum Action {

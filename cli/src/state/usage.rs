@@ -11,8 +11,6 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 
-const SHARDS_IN_FLIGHT: usize = 8;
-
 #[derive(Default, Serialize)]
 struct Sum {
     keys: u64,
@@ -99,7 +97,7 @@ pub(super) async fn print(
     let bar = super::progress(Some(shards.into()), "{wide_bar} {pos} of {len} shards");
     let mut measured = stream::iter(0..shards)
         .map(|shard| entities.usage(ShardId(shard)))
-        .buffered(SHARDS_IN_FLIGHT);
+        .buffered(super::shards::IN_FLIGHT);
     let mut report = Report::default();
     while let Some(shard) = measured.try_next().await.map_err(Failure::error)? {
         report.add(shard, top);

@@ -10,12 +10,15 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Names the log filter of all nodes; the syntax is that of `RUST_LOG`.
 const LOG_VARIABLE: &str = "FUNK_LOG";
 /// Shows what a node rejects and why, which peers it has discovered, when a proxy's program has recovered, and the progress
-/// of transfers. Openraft would also warn of each heartbeat that a dead node misses.
-pub const LOG_DEFAULT_OF_NODES: &str = "warn,openraft=error,funk_config=info,funk_proxy::health=info,funk_state::store::log=info,funk::raft::transfer=info,mdns_sd=error";
+/// of transfers. Openraft would also warn of each heartbeat that a dead node misses. Its handle, `openraft::raft`, would log an error
+/// whenever a caller stops waiting for a query; the node itself logs a failure of raft.
+pub const LOG_DEFAULT_OF_NODES: &str = "warn,openraft=error,openraft::raft=off,openraft::raft_state=error,funk_config=info,funk_proxy::health=info,funk_state::store::log=info,funk::raft::transfer=info,mdns_sd=error";
 /// Bytes that may wait for one stream: some thousand lines.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// How long the program waits at its exit for queued lines to be written.
@@ -39,12 +42,20 @@ pub fn start_log(default_filter: &str) {
         .with_env_var(LOG_VARIABLE)
         .try_from_env()
         .unwrap_or_else(|_| EnvFilter::new(default_filter));
-    let _ = tracing_subscriber::fmt()
+    let _ = subscriber(filter, || Log, io::stderr().is_terminal()).try_init();
+}
+
+fn subscriber(
+    filter: EnvFilter,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    has_colours: bool,
+) -> impl tracing::Subscriber + Send + Sync {
+    tracing_subscriber::fmt()
         .with_env_filter(filter)
         .fmt_fields(super::escape::EscapedFields)
-        .with_writer(|| Log)
-        .with_ansi(io::stderr().is_terminal())
-        .try_init();
+        .with_writer(writer)
+        .with_ansi(has_colours)
+        .finish()
 }
 
 /// Standard error for the log. The subscriber writes each event in one piece.
@@ -244,6 +255,25 @@ mod tests {
         queue.push(b"f".to_vec());
         let starts: Vec<u8> = written.iter().take(4).map(|line| line[0]).collect();
         assert_eq!(starts, b"ab3f");
+    }
+
+    #[test]
+    fn the_default_log_is_escaped_and_has_no_error_for_a_cancelled_query() {
+        let (allowed, (write, written)) = (mpsc::channel().1, mpsc::channel());
+        let log = subscriber(
+            EnvFilter::new(LOG_DEFAULT_OF_NODES),
+            Mutex::new(Stream(allowed, write)),
+            false,
+        );
+        tracing::subscriber::with_default(log, || {
+            tracing::error!(target: "openraft::raft", "with_raft_state: to-Raft tx send error");
+            tracing::error!(target: "openraft::core", reason = %"\x1b[2J", "a\nb");
+        });
+        let text = String::from_utf8(written.try_iter().flatten().collect()).unwrap();
+        assert_eq!(
+            text.split_once(" ERROR ").unwrap().1,
+            "openraft::core: a\\nb reason=\\u001b[2J\n"
+        );
     }
 
     #[test]

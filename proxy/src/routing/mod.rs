@@ -4,6 +4,7 @@ pub(crate) mod declared;
 mod ids;
 mod json;
 mod key;
+pub(crate) mod keyless;
 pub(crate) mod kinds;
 mod routes;
 
@@ -65,6 +66,8 @@ pub(crate) struct Routing {
     ids: Vec<IdIn>,
     reserved: Reserved,
     json: JsonReader,
+    /// Only a gateway has them.
+    pub(crate) placeholders: Option<keyless::Placeholders>,
 }
 
 impl Routing {
@@ -101,6 +104,7 @@ impl Routing {
             ids,
             reserved,
             json: JsonReader::new(),
+            placeholders: None,
         })
     }
 
@@ -217,6 +221,7 @@ impl Routed {
             routing.routes.announce_kind(head);
         }
         let _keyless = key.is_none().then(|| self.keyless.clone());
+        let key = key.or_else(|| Some(routing.placeholders.as_ref()?.mark(head)));
         let chosen = Chosen::new(key, deadline, interim);
         let response = self.sharded.serve(head, body, chosen).await;
         match routing.ids.is_empty() {

@@ -180,6 +180,15 @@ impl Routes {
             .chain([&self.key])
     }
 
+    pub(crate) fn kinds(&self) -> Vec<String> {
+        let all = self
+            .explicit
+            .iter()
+            .chain(self.declared.get().into_iter().flatten());
+        all.filter_map(|route| Some(route.kind.as_ref()?.as_str().to_owned()))
+            .collect()
+    }
+
     /// Whether the request depends on declared routes that are not known yet.
     pub(super) fn is_undecided(&self, request: &Parts) -> bool {
         self.declared.get().is_none() && !self.is_explicit(request, &mut Vec::new())

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::api::client::EntityClient;
 use crate::format::head::{Collection, Head, Terms};
-use crate::format::index::EXPLICIT;
+use crate::format::index::{EXPLICIT, LISTING};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
@@ -362,6 +362,26 @@ impl EntityClient {
         Ok((!content.is_empty()).then(|| Exported::new(kind, &key, Ok(content))))
     }
 
+    /// For `funk dev`: each index of an entity, with its terms, or with the reason why it leaves the entity out.
+    #[doc(hidden)]
+    pub async fn preview_terms(
+        &self,
+        kind: &str,
+        key: Bytes,
+    ) -> Result<Vec<(String, Vec<ExportedTerm>, Option<String>)>, Error> {
+        let indexes = self.content(kind, &key).await?.head().indexes.clone();
+        let named = indexes.into_iter().filter(|(name, _)| name != LISTING);
+        Ok(named
+            .map(|(name, own)| {
+                (
+                    name,
+                    own.terms.iter().map(ExportedTerm::new).collect(),
+                    own.failure,
+                )
+            })
+            .collect())
+    }
+
     pub(crate) async fn content(&self, kind: &str, key: &Bytes) -> Result<Content, Error> {
         let request =
             |known| Request::key(key.clone(), encode(&(Call::Get(kind.to_owned()), known)));
@@ -373,11 +393,11 @@ impl EntityClient {
     }
 
     /// Asks for heads with their sections. An owner of an earlier release then fails or sends no heads, and is asked in its own way.
-    async fn read_with_heads<T: DeserializeOwned>(
+    pub(super) async fn read_with_heads<T: DeserializeOwned>(
         &self,
         request: impl Fn(u8) -> Request + Sync,
     ) -> Result<(T, Option<Heads>), Error> {
-        match self.send(|| request(WITH_SECTIONS), TIMEOUT).await {
+        match self.read_from_owner(|| request(WITH_SECTIONS)).await {
             Ok(bytes) => {
                 if let Ok((response, heads)) = decode::<(T, Vec<Option<Bytes>>)>(&bytes) {
                     let heads = heads
@@ -392,7 +412,7 @@ impl EntityClient {
             Err(error) if error.kind() != ErrorKind::Invalid => return Err(error),
             Err(_) => {}
         }
-        decode_with_heads(&self.send(|| request(WITH_HEADS), TIMEOUT).await?)
+        decode_with_heads(&self.read_from_owner(|| request(WITH_HEADS)).await?)
     }
 
     /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
@@ -442,7 +462,7 @@ impl EntityClient {
         let (mut timers, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(after) = next {
             let request = || Request::shard(shard, Call::FailingTimers(after.clone()).encode());
-            let page: FailingTimers = decode(&self.send(request, TIMEOUT).await?)?;
+            let page: FailingTimers = decode(&self.read_from_owner(request).await?)?;
             timers.extend(page.0.into_iter().filter_map(
                 |(key, timer, Timer { due_ms, failures }, last_error)| {
                     let (kind, key) = key.as_entity()?;

@@ -427,12 +427,23 @@ impl EntityClient {
         address: &Address,
         call: Inspect,
     ) -> Result<T, Error> {
+        let only_reads = matches!(
+            call,
+            Inspect::Scan(_)
+                | Inspect::Jobs(_)
+                | Inspect::Check(_)
+                | Inspect::Keys(..)
+                | Inspect::Kinds
+        );
         let body = Call::Inspect(call).encode();
         let request = || match address {
             Address::Shard(shard) => Request::shard(*shard, body.clone()),
             Address::Key(key) => Request::key(key.clone(), body.clone()),
         };
-        decode(&self.send(request, TIMEOUT).await?)
+        decode(&match only_reads {
+            true => self.read_from_owner(request).await?,
+            false => self.send(request, TIMEOUT).await?,
+        })
     }
 
     /// No page is empty, and each fits one transaction.

@@ -131,6 +131,8 @@ pub(crate) struct Registry {
     pub(crate) published: BTreeSet<(String, String)>,
     /// Whether the handlers of [`PROXY_KIND`] serve every valid [`KindName`].
     pub(crate) is_proxy: bool,
+    /// The kinds that the proxy's routes name.
+    pub(crate) routed_kinds: Option<Box<dyn Fn() -> Vec<String> + Send + Sync>>,
     pub(crate) pace: Option<Box<Pace>>,
     pub(crate) dependencies: BTreeMap<TypeId, Box<dyn Any + Send + Sync>>,
 }
@@ -202,6 +204,11 @@ impl Registry {
             true => PROXY_KIND,
             false => kind,
         }
+    }
+
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        let routed = self.routed_kinds.iter().flat_map(|kinds| kinds());
+        self.kinds.keys().cloned().chain(routed).collect()
     }
 
     pub(crate) fn by_name(&self, name: &str) -> Result<&Registered, Error> {

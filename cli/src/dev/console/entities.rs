@@ -8,7 +8,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use funk::{Client, ShardId};
 use funk_state::internal::blob::{KIND, KindName};
-use funk_state::{EntityClient, Error, ExportedPart};
+use funk_state::{EntityClient, Error, Exported, ExportedPart};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
@@ -52,7 +52,9 @@ pub(super) async fn keys(State(fleet): State<Arc<Fleet>>) -> Result<Response, Re
     let (client, shards) = connect(&fleet).await?;
     let entities = EntityClient::from(client.clone());
     let keys = stream::iter(0..shards)
-        .flat_map_unordered(CONCURRENCY, |shard| entities.list(ShardId(shard)).boxed())
+        .flat_map_unordered(CONCURRENCY, |shard| {
+            entities.list_keys(ShardId(shard), None).boxed()
+        })
         .try_filter_map(|entity| std::future::ready(Ok(entity.key.map(|key| (entity.kind, key)))))
         .take(MAX_KEYS + 1)
         .boxed();
@@ -121,13 +123,21 @@ pub(super) async fn repair_job(
         .ok_or_else(missing)
 }
 
-/// The line of `funk state get`, with `job_statuses`, `parts`, `messages`, and why the first of these fails.
+/// The line of `funk state get`, with `terms`, `failing_timers`, `job_statuses`, `parts`, `messages`, and why the first of these fails.
 async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Result<Value, Error> {
     let bytes = Bytes::from(key.to_owned());
     let entity = entities.get(kind, bytes.clone()).await?;
     let mut view = entity.map_or(json!({"kind": kind, "key": key}), |entity| {
         clip(json!(entity), MAX_VALUE_BYTES)
     });
+    let shard = funk::key::shard_of(key.as_bytes(), shards);
+    let is_own = |entity: &Exported| entity.kind == kind && entity.key.as_deref() == Some(key);
+    if view.get("timers").is_some() {
+        let mut failing = entities.failing_timers(shard).await?;
+        failing.retain(|timer| is_own(&timer.entity));
+        view["failing_timers"] = json!(failing);
+    }
+    view["terms"] = json!(entities.preview_terms(kind, bytes.clone()).await?);
     view["job_statuses"] = json!(entities.jobs_of(kind, bytes.clone()).await?);
     let (mut parts, mut messages) = (Vec::new(), Vec::new());
     let visit = |part: ExportedPart| {
@@ -145,12 +155,8 @@ async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Re
     entities.preview(kind, bytes, MAX_ROWS, visit).await?;
     messages.truncate(MAX_ROWS);
     if !messages.is_empty() {
-        let failing = entities
-            .failing_messages(funk::key::shard_of(key.as_bytes(), shards))
-            .await?;
-        let own = failing.into_iter().find(|message| {
-            message.entity.kind == kind && message.entity.key.as_deref() == Some(key)
-        });
+        let failing = entities.failing_messages(shard).await?;
+        let own = failing.into_iter().find(|message| is_own(&message.entity));
         view["message_error"] = own.map(|message| message.last_error).into();
     }
     view["max_rows"] = MAX_ROWS.into();

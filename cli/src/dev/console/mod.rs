@@ -142,6 +142,7 @@ async fn describe(fleet: &Fleet, node: &Node) -> Value {
         "shards": member.map_or(0, |member| member.shards),
         "leader": status.is_some_and(|status| status.role == Role::Leader),
         "problem": status.and_then(|status| status.ready().err()),
+        "warnings": status.map_or(&[][..], |status| &status.warnings),
         "url": node.url(&fleet.launch),
         "console": format!("http://{}/console", node.node_http),
         "state_url_file": node.state_url_file(&fleet.launch).map(|file| std::path::absolute(&file).unwrap_or(file).display().to_string()),

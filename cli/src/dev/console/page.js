@@ -7,6 +7,12 @@ const TIMELINE_ENTRIES = 30;
 /** Begins the name of the map with a job's steps. */
 const STEPS = 'funk.job ';
 const JOBS = 'funk jobs';
+const REJECTED = 'funk rejected';
+const TRACES = 'funk.traces';
+/** The lines that the proxy and the SDKs put before a value: a trace context, and a version. */
+const INTERNAL_LINES = /^(?:funk:trace .*\n)?(?:funk:v([1-9]\d*)\n)?/;
+/** The bookkeeping in the maps of jobs. */
+const INTERNAL_ROWS = /^(seed$|ended$|mailbox\/)/;
 /** The latest time that a `Date` can hold. A wait without a timeout ends after it. */
 const MAX_TIME = 8.64e15;
 
@@ -64,12 +70,15 @@ function card(node) {
     make('div', { className: 'state' }, make('span', { className: 'said' }, node.state), details),
     make('div', { className: 'acts' }, ...node.actions.map((action) => button(action, () => act(node.name, action)))),
     problem(runs ? (node.problem ?? '') : ''),
+    ...node.warnings.map(problem),
   ];
 }
 
 function summary({ error, nodes }) {
   if (error) return ['bad', error];
   const serving = nodes.filter((node) => node.state === 'running' && !node.problem).length;
+  const warned = nodes.filter((node) => node.warnings.length).map((node) => node.name);
+  if (serving === nodes.length && warned.length) return ['busy', `All nodes serve, but see the warnings of ${warned.join(', ')}.`];
   if (serving === nodes.length) return ['', 'All nodes serve.'];
   const count = `${serving} of ${nodes.length} nodes serve.`;
   return serving > nodes.length / 2 ? ['busy', count] : ['bad', `${count} The cluster needs a majority.`];
@@ -94,8 +103,11 @@ async function showStatus() {
 }
 
 function stored({ text, base64, error, truncated }) {
-  const notes = [text === '' && 'empty', base64 && 'binary, in Base64', truncated && 'truncated', error];
-  return make('span', {}, text ?? base64 ?? '', note(notes.filter(Boolean).join('; ')));
+  const whole = text ?? atob(base64 ?? '');
+  const [lines, version] = INTERNAL_LINES.exec(whole);
+  const value = whole.slice(lines.length);
+  const notes = [version && `version ${version}`, !value && !error && 'empty', base64 && 'binary, in Base64', truncated && 'truncated', error];
+  return make('span', {}, base64 ? btoa(value) : value, note(notes.filter(Boolean).join('; ')));
 }
 
 function table(title, rows, remark = '') {
@@ -106,12 +118,14 @@ function table(title, rows, remark = '') {
 
 function mapTitle(map) {
   if (map === JOBS) return 'Unread signals and outcomes of jobs';
+  if (map === REJECTED) return 'Rejected messages';
   return map.startsWith(STEPS) ? `Steps of ${map.slice(STEPS.length)}` : `Map ${map}`;
 }
 
 function collection(entity, { map, log, rows }) {
-  const cells = rows.map((row) => [row.index ?? row.key ?? `0x${row.key_hex}`, stored(row)]);
-  const count = (end, total) => (total > rows.length ? `the ${end} ${rows.length} of ${total}` : rows.length);
+  const isInternal = (row) => map === TRACES || ((map === JOBS || map?.startsWith(STEPS)) && INTERNAL_ROWS.test(row.key));
+  const cells = rows.filter((row) => !isInternal(row)).map((row) => [row.index ?? row.key ?? `0x${row.key_hex}`, stored(row)]);
+  const count = (end, total) => (total > rows.length ? `the ${end} ${rows.length} of ${total}` : cells.length);
   if (map !== undefined) return table(mapTitle(map), cells, count('first', entity.maps?.[map]));
   const range = entity.logs?.[log];
   return table(`Log ${log}`, cells.reverse(), count('newest', range && range.end - range.start));
@@ -120,6 +134,27 @@ function collection(entity, { map, log, rows }) {
 function repetition(repeat) {
   if (!repeat) return 'once';
   return repeat.cron ? `${repeat.cron} in ${repeat.zone}` : `every ${repeat.every / 1000} s`;
+}
+
+function timer(entity, name, due) {
+  const failing = entity.failing_timers.find((found) => found.timer === name);
+  const error = failing ? problem(`has failed ${failing.failures} times: ${failing.last_error ?? 'unknown until its next attempt'}`) : '';
+  return [name, make('div', {}, time(due), error), repetition(entity.repeats?.[name])];
+}
+
+/** A term does not record its type, so an item that could encode a number is shown both ways. */
+function termItem(item) {
+  if (!/^[0-9a-f]{16}$/.test(item)) return item;
+  const bits = BigInt(`0x${item}`);
+  const [number] = new Float64Array(BigUint64Array.of(bits >> 63n ? bits ^ (1n << 63n) : ~bits).buffer);
+  return `${number} (${item})`;
+}
+
+function index([name, terms, failure]) {
+  if (failure !== null) return [[name, problem(`leaves this key out: ${failure}`)]];
+  // Each item of a tuple ends with a zero byte.
+  const text = (term) => (term.endsWith('\0') ? `[${term.split('\0').slice(0, -1).map(termItem).join(', ')}]` : termItem(term));
+  return terms.map((term) => [name, typeof term === 'string' ? text(term) : stored(term)]);
 }
 
 async function repair(entity, name, action) {
@@ -147,7 +182,8 @@ function sections(entity) {
   const messages = entity.messages.map((message) => [message.due ? time(message.due) : 'due', stored(message)]);
   const all = [
     ...table('Value', 'text' in entity || 'base64' in entity ? [[stored(entity)]] : []),
-    ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => [name, time(due), repetition(entity.repeats?.[name])])),
+    ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => timer(entity, name, due))),
+    ...table('Terms', entity.terms.flatMap(index)),
     ...table('Expiry', entity.expires ? [[time(entity.expires)]] : []),
     ...table('Jobs', entity.job_statuses.map((status) => job(entity, status))),
     ...table('Pending messages', messages, `${messages.length < entity.max_rows ? '' : 'the first '}${messages.length}`),

@@ -137,6 +137,65 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
 }
 
 #[test]
+fn the_pages_show_failures_and_terms_but_no_internal_lines() {
+    let _alone = heavy();
+    let (Some(project), Some((_browser, at))) = (Project::new("dev-failures"), browser()) else {
+        return;
+    };
+    let dev = project.start(
+        &["--route", "/batch/{key} kind=order", "--nodes", "1"],
+        SERVER,
+    );
+    let changes = json!([
+        change("PUT", "", "funk:v2\n[7]"),
+        change(
+            "PUT",
+            "/indexes/state?version=1",
+            "unpaid%00c045000000000000%00\n"
+        ),
+        change("PUT", "/timers/remind?after=0", ""),
+        change("POST", "/send?kind=order&key=ann&after=3600", "later"),
+    ]);
+    let headers = format!("host: localhost\r\ntraceparent: 00-{:032}-{:016}-01", 1, 1);
+    let status = dev.read("/status");
+    assert_eq!(
+        request(
+            &host(&status["url"]),
+            "POST /batch/ann",
+            &headers,
+            &changes.to_string()
+        )
+        .0,
+        200
+    );
+    assert!(
+        dev.read("/entity?kind=order&key=ann")
+            .to_string()
+            .contains("funk:trace")
+    );
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let page =
+            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
+        press(page, "#keys", "order ann").await;
+        for text in ["[7]version 2", "[unpaid, 42 (", "later", " times: ", "500 "] {
+            shows(page, "#entity", text).await;
+        }
+        page.until("!/funk[:.](v2|trace)/.test(document.querySelector('#entity').textContent)")
+            .await;
+        shows(page, "#n1", "timers fail").await;
+        shows(page, "#summary", "warnings of n1").await;
+        page.picture("dev-failures").await;
+        let page = &mut Page::open(
+            word_with(&at, "ws://"),
+            status["nodes"][0]["console"].as_str().unwrap(),
+        )
+        .await;
+        shows(page, "#summary", "n1 warns").await;
+        page.picture("warnings").await;
+    });
+}
+
+#[test]
 fn the_view_of_a_large_entity_is_bounded() {
     let Some(project) = Project::new("dev-large") else {
         return;

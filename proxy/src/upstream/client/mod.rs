@@ -35,9 +35,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// How `funk proxy` reaches its program.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClientArgs {
-    /// The program that handles the requests for this node's shards: http://HOST:PORT, https://HOST:PORT or unix:PATH
+    /// The program that handles the requests for this node's shards: http://HOST:PORT, https://HOST:PORT or unix:PATH. Required,
+    /// except with --non-member: such a gateway forwards every request
     #[arg(long, value_name = "URL", value_parser = Address::parse)]
-    upstream: Address,
+    upstream: Option<Address>,
     /// PEM file with the CAs that may have issued the certificate of an https:// program (default: those of the system)
     #[arg(long, value_name = "FILE")]
     upstream_ca: Option<PathBuf>,
@@ -53,14 +54,27 @@ pub(crate) struct ClientArgs {
 }
 
 impl ClientArgs {
+    pub(crate) fn has_upstream(&self) -> bool {
+        self.upstream.is_some()
+    }
+
     pub(crate) fn verify(&self) -> Result<(), StartError> {
-        let dialer = Dialer::new(self.upstream.clone(), self.upstream_ca.as_deref());
-        dialer.map(drop).map_err(StartError::Setting)
+        self.dialer().map(drop)
+    }
+
+    fn dialer(&self) -> Result<Dialer, StartError> {
+        let address = self
+            .upstream
+            .clone()
+            .ok_or_else(|| "--upstream is required".to_owned());
+        address
+            .and_then(|address| Dialer::new(address, self.upstream_ca.as_deref()))
+            .map_err(StartError::Setting)
     }
 
     /// The host of `--upstream`, unless that is a unix socket.
     pub(crate) fn host(&self) -> Option<&str> {
-        let address = &self.upstream;
+        let address = self.upstream.as_ref()?;
         address.socket.is_none().then(|| address.authority.host())
     }
 }
@@ -137,9 +151,8 @@ impl fmt::Display for Client {
 
 impl Client {
     pub(crate) fn new(arguments: ClientArgs, files: Arc<Files>) -> Result<Arc<Self>, StartError> {
-        let dialer = Dialer::new(arguments.upstream, arguments.upstream_ca.as_deref());
         let client = Arc::new(Self {
-            dialer: dialer.map_err(StartError::Setting)?,
+            dialer: arguments.dialer()?,
             filter: RequestFilter {
                 drops_underscores: arguments.drop_underscore_headers,
             },

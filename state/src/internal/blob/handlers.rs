@@ -150,6 +150,13 @@ impl EntitiesBuilder {
         self
     }
 
+    /// Names the kinds of the routes, so that operators can tell an empty kind from a mistyped one.
+    #[doc(hidden)]
+    pub fn blob_kinds(mut self, kinds: impl Fn() -> Vec<String> + Send + Sync + 'static) -> Self {
+        self.kinds.routed_kinds = Some(Box::new(kinds));
+        self
+    }
+
     /// Adds the kind [`KIND`], whose handlers also serve every other [`KindName`].
     #[doc(hidden)]
     pub fn blobs(mut self, on_timer: Arc<OnTimer>) -> Self {

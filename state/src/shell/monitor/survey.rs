@@ -2,6 +2,7 @@
 //!
 //! It reads the store, because the schedule sees neither what is in backoff nor what lies beyond its last scan.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use bytes::Bytes;
 use funk::ShardId;
 
 use super::{Backlogs, Monitor};
-use crate::engine::Shard;
 use crate::engine::backlog::{Ages, Background, Failure, MIN_FAILURES};
 use crate::engine::rows::ONLY;
+use crate::engine::{MAX_BACKOFF, Shard};
 use crate::format::head::Collection;
 use crate::format::key_type::KeyType;
 use crate::format::keys::successor;
@@ -32,6 +33,10 @@ const MAX_DUE: usize = 10_000;
 /// Work that has been due for less is about to be done.
 const MIN_AGE_MS: u64 = 1_000;
 const RECORDS_PER_SCAN: usize = 1_024;
+/// So many of the next timers of newly gained shards are checked for earlier failures.
+const MAX_INHERITED: usize = 1_024;
+const RECORDS_PER_LOAD: usize = 32;
+const UNKNOWN_REASON: &str = "unknown until its next attempt";
 /// Longer than the timeout of a handler, and than a failover.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 
@@ -44,9 +49,7 @@ impl Monitor {
             let reason = failure
                 .reason
                 .or_else(|| self.scheduler.timer_errors.last(&record, ONLY));
-            let reason = reason
-                .as_deref()
-                .unwrap_or("unknown until its next attempt");
+            let reason = reason.as_deref().unwrap_or(UNKNOWN_REASON);
             format!("{record} has failed {failures} times: {reason}")
         });
         let late = (backlog.lateness >= LATE_AFTER).then(|| {
@@ -59,6 +62,7 @@ impl Monitor {
     pub(crate) async fn survey_backlogs(self: Arc<Self>) {
         let node = &self.node;
         let mut ages = Ages::default();
+        let mut checked = BTreeSet::new();
         let mut interval = INTERVAL;
         loop {
             node.environment().sleep(interval).await;
@@ -70,6 +74,7 @@ impl Monitor {
                 node.metrics().backlogs(&backlogs);
                 *lock(&self.latest) = backlogs;
                 ages = seen;
+                self.survey_inherited(&mut checked).await;
             }
             let duration = node.environment().now().since(begun);
             interval = (duration * REST_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
@@ -119,6 +124,45 @@ impl Monitor {
             tokio::task::yield_now().await;
         }
         Some((backlogs, ages))
+    }
+
+    /// Finds the timers that have failed under an earlier owner. Their next attempt, which would reveal them, may be minutes away.
+    async fn survey_inherited(&self, checked: &mut BTreeSet<ShardId>) -> Option<()> {
+        let claimed = self.shards.matching(Shard::is_claimed);
+        let claimed = BTreeSet::from_iter(claimed.iter().map(|shard| shard.id));
+        let (gained, store) = (Vec::from_iter(&claimed - checked), &self.gateway.store);
+        let (metrics, now) = (self.node.metrics(), self.node.now());
+        let mut due = Vec::new();
+        if !gained.is_empty() {
+            let until_ms = crate::later(now.wall_ms, MAX_BACKOFF);
+            due = self
+                .query(store.due(&gained, until_ms, MAX_INHERITED))
+                .await?;
+        }
+        due.retain(|(due_ms, _, key)| {
+            *due_ms > now.wall_ms && RecordKey(key.clone()).unit().as_entity().is_some()
+        });
+        for chunk in due.chunks(RECORDS_PER_LOAD) {
+            let keys = Vec::from_iter(chunk.iter().map(|(_, shard, key)| (*shard, key.clone())));
+            let values = self.query(store.load(&keys)).await?;
+            for ((_, key), value) in keys.into_iter().zip(values) {
+                let entity = RecordKey(key).unit();
+                let record = Record::decode(&value.unwrap_or_default()).unwrap_or_default();
+                for (name, timer) in record
+                    .content
+                    .timers
+                    .iter()
+                    .filter(|(_, timer)| timer.failures > 0)
+                {
+                    let reason = self.scheduler.timer_errors.last(&entity, name);
+                    let reason = reason.as_deref().unwrap_or(UNKNOWN_REASON);
+                    metrics.note_failing_timer(&entity, name, timer.failures, reason, now.lease);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        *checked = claimed;
+        Some(())
     }
 
     async fn survey_due(&self, shards: &[ShardId], backlogs: &mut Backlogs) -> Option<()> {

@@ -171,6 +171,18 @@ impl Metrics {
         if let Some(recorder) = &self.recorder {
             recorder.timer_failures.increment(1);
         }
+        self.note_failing_timer(entity, name, failures, reason, now);
+    }
+
+    /// Keeps a failure for the condition `timers-failing`, without counting an attempt.
+    pub(crate) fn note_failing_timer(
+        &self,
+        entity: &RecordKey,
+        name: &str,
+        failures: u32,
+        reason: &str,
+        now: Time,
+    ) {
         if failures >= MIN_FAILURES {
             // Until after its next attempt.
             let retention =

@@ -28,7 +28,7 @@ const CREATE_VIEW: &str = concat!("SET LOCAL lock_timeout = '1s';", include_str!
 const FIND: &str = "
     SELECT nspname::text, ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = n.oid AND relname = ANY(($2 || $3)::name[])),
         $1 IS NULL AND nspname <> current_schema(), current_setting('fsync')::bool,
-        EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'funk_only_receipts')
+        EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'funk_state_of')
     FROM pg_namespace n WHERE nspname = $1 OR ($1 IS NULL AND nspname = ANY(current_schemas(false)))
     ORDER BY EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = ANY($2::name[])) DESC,
         array_position(current_schemas(false), nspname)

@@ -38,6 +38,18 @@ BEGIN
     data := substr(value, consumed + 1, numbers[2]::int);
 END $$;
 
+-- A value of the proxy has no version in its record. From version 2 on, the SDKs begin it with a line such as "funk:v2".
+CREATE OR REPLACE FUNCTION funk_state_of(INOUT version bigint, data bytea, OUT content bytea) LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    digits text := substring(encode(substr(data, 1, 17), 'escape') FROM '^funk:v([1-9][0-9]{0,9})' || chr(10));
+BEGIN
+    content := data;
+    IF version IS NULL AND digits IS NOT NULL THEN
+        version := digits::bigint;
+        content := substr(data, 8 + length(digits));
+    END IF;
+END $$;
+
 -- Whether a record has nothing but receipts. Collections, jobs and an expiry would follow them, so all receipts are skipped.
 CREATE OR REPLACE FUNCTION funk_only_receipts(value bytea) RETURNS bool LANGUAGE plpgsql IMMUTABLE STRICT AS $$
 DECLARE
@@ -81,9 +93,9 @@ END $$;
 CREATE OR REPLACE VIEW funk_entities AS
 SELECT funk_text(substr(s.key, 3, get_byte(s.key, 1))) AS kind,
     funk_text(substr(s.key, 3 + get_byte(s.key, 1))) AS key,
-    r.version,
-    funk_json(r.data) AS state,
+    coalesce(v.version, CASE WHEN funk_json(v.content) IS NOT NULL THEN 1 END) AS version,
+    funk_json(v.content) AS state,
     substr(s.key, 3 + get_byte(s.key, 1)) AS key_bytes,
     r.data AS state_bytes
-FROM funk_state s, funk_record(s.value) r
+FROM funk_state s, funk_record(s.value) r, funk_state_of(r.version, r.data) v
 WHERE get_byte(s.key, 0) = 0 AND NOT funk_only_receipts(s.value);

@@ -142,12 +142,16 @@ async fn the_view_shows_entities_and_is_optional() {
             b"\x01\0\x01\x01t\x09\0\0",
             "cart|timer|||",
         ),
-        (b"\0\x05proxy", &record(0, b"7"), "proxy|||7|1"),
+        (b"\0\x05proxy", &record(0, b"7"), "proxy||1|7|1"),
         (
             b"\0\x05proxydeep",
             &record(0, &vec![b'['; 500_000]),
             "proxy|deep|||500000",
         ),
+        (b"\0\x05proxyv2", &record(0, b"funk:v2\n[7]"), "proxy|v2|2|[7]|11"),
+        (b"\0\x05proxyv3", &record(0, b"funk:v3\n\0\xff"), "proxy|v3|3||10"),
+        (b"\0\x05proxyv4", &record(0, b"funk:v4294967295\n7"), "proxy|v4|4294967295|7|18"),
+        (b"\0\x05proxyv5", &record(0, b"funk:v5 7"), "proxy|v5|||9"),
         (b"\0\x05proxy\xff", &record(0, b"\0\xff"), "proxy||||2"),
         (b"\x01\x04cartak\x01", &record(1, b"1"), ""),
         (b"\x02\x04carta", &record(1, b"1"), ""),
@@ -160,7 +164,7 @@ async fn the_view_shows_entities_and_is_optional() {
     open(&url).await.unwrap();
     admin.run("GRANT SELECT ON funk_entities TO analyst").await;
     // A node replaces the view of an earlier release, which keeps its grants.
-    admin.run("ALTER FUNCTION funk_only_receipts RENAME TO earlier; CREATE OR REPLACE FUNCTION earlier(value bytea) RETURNS bool LANGUAGE sql AS 'SELECT true'").await;
+    admin.run("ALTER FUNCTION funk_state_of RENAME TO unknown; ALTER FUNCTION funk_only_receipts RENAME TO earlier; CREATE OR REPLACE FUNCTION earlier(value bytea) RETURNS bool LANGUAGE sql AS 'SELECT true'").await;
     open(&url).await.unwrap();
     let analyst = Session::new(&as_role("analyst")).await;
     let rows = analyst.run("SELECT kind, key, version, state, length(state_bytes) FROM funk_entities ORDER BY kind, key_bytes").await;

@@ -12,6 +12,7 @@ mod kinds;
 mod lapses;
 mod leaving;
 mod log;
+mod non_member;
 mod operations;
 mod overload;
 mod puppet;

@@ -115,6 +115,31 @@ fn failing_messages_and_jobs_are_shown_with_their_keys() {
 }
 
 #[test]
+fn a_kind_needs_a_route_or_an_entity() {
+    let folder = Scratch::new("state-kinds-routes");
+    let routes = folder.join("routes");
+    std::fs::write(&routes, "/carts/{key} kind=cart").unwrap();
+    let site = Site::new("state-kinds-known", &format!("--routes-file {routes}"));
+    site.import(r#"{"kind":"note","key":"a","text":"1"}"#)
+        .succeeds();
+    for command in [
+        "list KIND",
+        "export KIND",
+        "find KIND",
+        "get KIND a",
+        "jobs KIND a",
+        "messages KIND a",
+        "messages KIND a --rejected",
+    ] {
+        site.state(&command.replace("KIND", "notes"))
+            .fails(1, &["no kind \"notes\"", "cart"]);
+        site.state(&command.replace("KIND", "note")).succeeds();
+    }
+    assert_eq!(site.state("export cart").succeeds(), "");
+    assert!(!site.state("indexes").succeeds().contains("notes"));
+}
+
+#[test]
 fn a_store_that_delayed_messages_have_filled_is_emptied() {
     let site = Site::new("state-full", "--state-limit 1");
     let text = "x".repeat(300_000);

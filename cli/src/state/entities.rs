@@ -1,0 +1,93 @@
+//! `funk state get`, `list` and `export`.
+
+use std::future::ready;
+
+use bytes::Bytes;
+use funk_state::{ErrorKind, Exported};
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::kind_and_key;
+use super::shards::{Item, Shards};
+use crate::failure::Failure;
+
+impl Item for Exported {
+    fn text(&self) -> String {
+        kind_and_key(self)
+    }
+
+    fn is_unreadable(&self) -> bool {
+        let mut rows = self.part.iter().flat_map(|part| &part.rows);
+        self.error.is_some() || rows.any(|row| row.error.is_some())
+    }
+}
+
+/// A line of `list`. It has no `error`, so importing it can delete a corrupt entity.
+#[derive(serde::Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    entity: Exported,
+    #[serde(skip)]
+    is_unreadable: bool,
+}
+
+impl Item for Listed {
+    fn text(&self) -> String {
+        self.entity.text()
+    }
+
+    fn is_unreadable(&self) -> bool {
+        self.is_unreadable
+    }
+}
+
+pub(super) async fn get(
+    all: Shards<'_>,
+    kind: &str,
+    name: &str,
+    has_rows: bool,
+) -> Result<u8, Failure> {
+    let (entities, key) = (all.entities, Bytes::from(name.to_owned()));
+    let Some(mut entity) = entities
+        .get(kind, key.clone())
+        .await
+        .map_err(Failure::error)?
+    else {
+        all.check_kind(kind).await?;
+        return Err(Failure::error(format!(
+            "there is no {kind} {name:?}; `funk state list {kind}` shows the keys"
+        )));
+    };
+    if has_rows {
+        let lines = stream::iter([Ok(entity)])
+            .chain(entities.export_rows(kind, key.clone()))
+            .chain(entities.export_messages(kind, key));
+        return all.print_one(kind, true, lines.boxed()).await;
+    }
+    // So that importing the line keeps them.
+    entity.messages = match entities.waiting_messages_of(kind, key).await {
+        Ok(found) => found.map(|found| found.waiting),
+        // An owner before 0.1.1 has none.
+        Err(error) if error.kind() == ErrorKind::Invalid => None,
+        Err(error) => return Err(Failure::error(error)),
+    };
+    crate::write_out([entity.line(true)])
+}
+
+pub(super) async fn list(all: Shards<'_>, kind: Option<&str>, json: bool) -> Result<u8, Failure> {
+    all.print(kind, json, |entities, shard, kind| {
+        let listed = |mut entity: Exported| Listed {
+            is_unreadable: entity.error.take().is_some(),
+            entity,
+        };
+        entities.list_keys(shard, kind).map_ok(listed).boxed()
+    })
+    .await
+}
+
+pub(super) async fn export(all: Shards<'_>, kind: Option<&str>) -> Result<u8, Failure> {
+    all.print(kind, true, |entities, shard, kind| {
+        let is_wanted = move |line: &Exported| ready(kind.is_none_or(|kind| kind == line.kind));
+        entities.export(shard).try_filter(is_wanted).boxed()
+    })
+    .await
+}
