@@ -14,6 +14,7 @@ mod kinds;
 mod lapses;
 mod leaving;
 mod log;
+mod non_member;
 mod operations;
 mod overload;
 mod puppet;
