@@ -100,7 +100,13 @@ fn describe(change: &Change) -> String {
 }
 
 impl ChangesArgs {
-    pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
+    pub(super) async fn print(&self, entities: &EntityClient, shards: u32) -> Result<u8, Failure> {
+        for kind in &self.kind {
+            // No error, because the kind's entities may all be deleted, or yet to come.
+            if let Err(error) = entities.check_kind(kind, shards).await {
+                errln!("warning: {error}");
+            }
+        }
         let mut reader = self.kind.iter().fold(
             entities.changes(self.from.clone()).follow(),
             |reader, kind| reader.kind(kind),

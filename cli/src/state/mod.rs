@@ -391,7 +391,7 @@ async fn execute(
             ..
         } => indexes::print_skipped(entities, *json).await,
         Command::Indexes { json, .. } => indexes::print(entities, shards, *json).await,
-        Command::Changes(arguments) => arguments.print(entities).await,
+        Command::Changes(arguments) => arguments.print(entities, shards).await,
         Command::Feed(arguments) => arguments.run(entities).await,
         Command::DropIndex { kind, name, .. } => {
             indexes::remove(entities, kind, name.as_deref()).await
