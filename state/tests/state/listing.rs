@@ -150,7 +150,7 @@ fn the_next_owner_reports_a_failing_timer_before_its_next_attempt() {
         until(async || reason(&world, first, "timers-failing").is_some_and(is_in_long_backoff))
             .await;
         world.stop(first).await;
-        world.stored("k").await;
+        world.client.get("note", "k").await.unwrap();
         let reason = await_reason(&world, world.owner("k"), "timers-failing").await;
         assert!(reason.contains("failed 9 times: unknown"), "{reason}");
     });
