@@ -66,6 +66,8 @@ struct Key<W> {
     limit: usize,
     /// How long the last holder has waited at the lock.
     last_wait: Duration,
+    /// The longest of the recent such waits, which fades.
+    peak_wait: Duration,
     moved_at: Duration,
     /// The time in which the lock was being passed on. A stall counts only in part, because the queue may drain quickly after it.
     clock: Duration,
@@ -82,6 +84,7 @@ impl<W> Key<W> {
             at_lock: BTreeMap::new(),
             limit: INITIAL_LIMIT,
             last_wait: Duration::ZERO,
+            peak_wait: Duration::ZERO,
             moved_at: now,
             clock: Duration::ZERO,
             losses: 0,
@@ -107,10 +110,14 @@ impl<W> Key<W> {
 
     /// Stops counting the requests that do not seem to need the lock, such as long polls.
     fn advance(&mut self, now: Duration) {
-        let patience = (2 * self.last_wait).clamp(TICK / 2, HOLD);
+        let patience = (4 * self.peak_wait).clamp(TICK / 2, HOLD);
         if self.at_lock.is_empty() && now >= self.moved_at + patience {
             self.approaching.clear();
-            self.limit += self.queue.len().min(3 * self.limit);
+            // Those of a slow key more likely wait for a worker, and a flood of them would then occupy all.
+            if self.peak_wait <= 2 * TARGET_WAIT {
+                self.limit += self.queue.len().min(3 * self.limit);
+            }
+            self.peak_wait = self.peak_wait * 3 / 4;
             (self.moved_at, self.last_wait) = (now, Duration::ZERO);
         }
     }
@@ -118,6 +125,7 @@ impl<W> Key<W> {
     fn locks(&mut self, id: u64, now: Duration, timeout: Duration) {
         self.approaching.remove(&id);
         self.last_wait = now.saturating_sub(self.at_lock.remove(&id).unwrap_or(now));
+        self.peak_wait = self.last_wait.max(self.peak_wait * 7 / 8);
         self.clock += now.saturating_sub(self.moved_at).min(timeout / 4);
         self.moved_at = now;
         if self.last_wait > TARGET_WAIT {

@@ -530,6 +530,16 @@ fn a_key_at_six_times_its_capacity_keeps_that_and_delays_no_other() {
 }
 
 #[test]
+fn a_busy_key_does_not_flood_a_pool_that_was_full_for_a_moment() {
+    let mut world = World::new(4, 0);
+    world.add_busy("busy", 360, 0..12_000, 200);
+    world.add(4, 4_000..4_001, |_, _| 1_500.0);
+    world.add(10, 7_000..11_000, |_, _| 20.0);
+    world.run(12_000);
+    assert_eq!(world.count(|work| work.is_served_within(40)), 10);
+}
+
+#[test]
 fn waits_for_many_locks_do_not_fill_the_window() {
     let mut world = World::new(UNLIMITED, 0);
     for key in 0..20 {

@@ -19,7 +19,7 @@ const MAX_LIMIT: f64 = 65_536.0;
 const TOLERANCE: f64 = 1.4;
 /// The most that one round divides or multiplies the limit by.
 const MAX_CUT: f64 = 4.0;
-const MAX_GROWTH: f64 = 1.5;
+const MAX_GROWTH: f64 = 1.25;
 /// Added to each latency, for the part that the owner cannot see.
 const UNSEEN_LATENCY: Duration = Duration::from_millis(1);
 /// After this time without a response there is no limit.
@@ -154,7 +154,9 @@ impl Pace {
                 level + spread.max(TOLERANCE.ln()) - latency
             });
         self.margin = self.margin.midpoint(margin);
-        let factor = self.margin.exp().clamp(1.0 / MAX_CUT, MAX_GROWTH);
+        // Only as far as this round and the average agree: the one is noisy, and the other late.
+        let agreed = self.margin.max(margin.min(0.0)).min(margin.max(0.0));
+        let factor = agreed.exp().clamp(1.0 / MAX_CUT, MAX_GROWTH);
         if factor < 1.0 {
             self.limit = self.limit.min(self.peak.running as f64) * factor;
         } else if self.peak.is_held {
@@ -213,9 +215,9 @@ mod tests {
     fn e32_work_that_is_not_to_blame_is_not_held_back_for_long() {
         assert_eq!(limits(1, |_, _| None)[0], 1_000);
         assert_eq!(limits(2, |n, _| (n < 50).then_some(5))[15], 1_000);
-        assert_eq!(limits(3, |_, _| Some(5))[25], 1_000);
+        assert_eq!(limits(4, |_, _| Some(5))[35], 1_000);
         let mixed = |n, _| Some(if n % 3 == 0 { 1 } else { 1_000 });
-        assert_eq!(limits(3, mixed)[25], 1_000);
+        assert_eq!(limits(4, mixed)[35], 1_000);
         let slower_anyway = |n, _| Some(if n < 50 { 5 } else { 50 });
         assert_eq!(limits(90, slower_anyway).last(), Some(&1_000));
     }

@@ -23,13 +23,15 @@ impl Extension for TopService {
         self: Arc<Self>,
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
-        let cluster = request.cluster;
+        let (cluster, guard) = (request.cluster, request.guard);
         Box::pin(async move {
-            let map = cluster.shard_map();
-            let mut top = EntityClient::from(cluster)
-                .top(&map, KEYS_PER_MEASURE)
-                .await
-                .map_err(|error| error.to_string())?;
+            let (map, client) = (cluster.shard_map(), EntityClient::from(cluster));
+            let mut top = tokio::select! {
+                biased;
+                // The calls may wait for the same hand-over that waits for this guard.
+                () = guard.draining() => return Err("shards are moving; try again".into()),
+                top = client.top(&map, KEYS_PER_MEASURE) => top.map_err(|error| error.to_string())?,
+            };
             for secret in top.keys.iter_mut().filter(|key| key.hash.is_some()) {
                 (secret.entity.key, secret.entity.key_hex) = (None, None);
             }

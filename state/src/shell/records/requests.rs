@@ -18,7 +18,7 @@ use crate::types::error::{Error, ErrorKind};
 
 /// At most one request is timed in this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
-/// Enough for one message: its three steps, and its handler.
+/// Enough for one message: up to three steps, and its handler.
 const CREDIT_PER_REQUEST: i64 = 4;
 
 /// Times a request until it is dropped.
