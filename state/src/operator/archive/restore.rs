@@ -7,6 +7,7 @@ use futures_util::TryStreamExt;
 
 use super::merge::{Sorter, position};
 use super::{Archive, Moment, Result};
+use crate::format::periods::portable;
 use crate::operator::backup::file::Writer;
 use crate::operator::backup::{Progress, Summary};
 use crate::store::Change;
@@ -59,9 +60,9 @@ impl Archive {
             Compression::Fast => Writer::new(output, &origin),
             Compression::None => Writer::with(output, &origin, flate2::Compression::none()),
         }?;
-        let mut write = |row: &Change| match row.value {
-            Some(_) => writer.write(row),
-            None => Ok(()),
+        let mut write = |row: Change| match portable(row) {
+            Some(row) if row.value.is_some() => writer.write(&row),
+            _ => Ok(()),
         };
         let (total, mut done) = (moment.manifest.parts.len(), 0);
         let mut parts = self.parts(moment.base, 0..total);
@@ -71,10 +72,10 @@ impl Archive {
                 while let Some(change) = changes.next_until(Some(&own))? {
                     match position(&change) == own {
                         true => row = change,
-                        false => write(&change.1)?,
+                        false => write(change.1)?,
                     }
                 }
-                write(&row.1)?;
+                write(row.1)?;
             }
             done += 1;
             progress(Progress {
@@ -84,7 +85,7 @@ impl Archive {
             });
         }
         while let Some((_, change)) = changes.next_until(None)? {
-            write(&change)?;
+            write(change)?;
         }
         Ok(writer.finish()?)
     }
