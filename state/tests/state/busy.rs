@@ -156,9 +156,11 @@ struct Pool {
     uses: AtomicUsize,
 }
 
-async fn use_pool(pool: Arc<Pool>) {
+/// Durations vary by key. Equal ones would keep all handlers in step with the requests.
+async fn use_pool(pool: Arc<Pool>, key: &[u8]) {
     let _permit = pool.permits.acquire().await;
-    sleep(20).await;
+    let digit = key.last().filter(|last| last.is_ascii_digit());
+    sleep(digit.map_or(20, |digit| 11 + 2 * u64::from(digit - b'0'))).await;
     pool.uses.fetch_add(1, Relaxed);
 }
 
@@ -179,7 +181,7 @@ impl Message for Order {
 
 async fn obey(mut worker: Entity<Worker>, order: Order) -> Result<(), String> {
     match order {
-        Order::Work => use_pool(worker.dependency()).await,
+        Order::Work => use_pool(worker.dependency(), worker.key()).await,
         Order::SetTimer => worker.set_timer("work", ms(1_000)),
         Order::StartJob => worker.start_job("work"),
         Order::Send(keys, order) => keys
@@ -193,11 +195,11 @@ fn workers() -> Kind<Worker> {
     Kind::new("worker")
         .on(obey)
         .on_timer(async |worker: Entity<Worker>, _| {
-            use_pool(worker.dependency()).await;
+            use_pool(worker.dependency(), worker.key()).await;
             Ok::<_, BoxError>(())
         })
         .on_job(async |job: Job<Worker>| {
-            use_pool(job.dependency()).await;
+            use_pool(job.dependency(), job.key()).await;
             Ok::<_, BoxError>(())
         })
 }
