@@ -1,4 +1,4 @@
-// HTTP/1.1 for batches, of which each step of a job sends two. The proxy gives their responses a length, so this needs little of what
+// HTTP/1.1 for the steps of jobs, each of which sends two batches. The proxy gives their responses a length, so this needs little of what
 // makes the client of node:http slow.
 import { connect, type Socket } from 'node:net';
 

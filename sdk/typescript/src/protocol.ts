@@ -87,11 +87,16 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
 /** Sends a batch, and returns the reply to its last operation. */
 export type SendBatch = (url: string, body: string) => Promise<Reply>;
 
-const sendBatch: SendBatch = async (url, body) => {
+const lastReply = (text: string): Reply => (JSON.parse(text) as Reply[]).at(-1) ?? { status: 204 };
+
+const sendBatch: SendBatch = async (url, body) => lastReply((await request('POST', `${url}/batch`, { body })).text);
+
+/** Quicker, but instrumentation of node:http does not see it. */
+export const sendStep: SendBatch = async (url, body) => {
   const { port, path } = locate(`${url}/batch`);
   const { status, text } = await post(port, path, body);
   if (status >= 300) throw new PlatformError(status, text);
-  return (JSON.parse(text) as Reply[]).at(-1) ?? { status: 204 };
+  return lastReply(text);
 };
 
 /** Runs the operations in as few batches as possible. Returns the reply to the last one. */

@@ -1,7 +1,7 @@
 import { running } from './calls.js';
 import { Controller } from './cancellation.js';
 import { PlatformError } from './error.js';
-import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
+import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 
 /** Far more than a transaction may have. It only keeps a runaway loop from taking all memory. */
 const MAX_BUFFERED_CHARACTERS = 16 << 20;
@@ -265,7 +265,7 @@ export class Session {
       }
       const merged = this.#ready ? undefined : this.merge?.(writes);
       this.#isMerged = merged !== undefined;
-      const reply = await (merged ?? (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last])));
+      const reply = await (merged ?? (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last], last === COMMIT ? undefined : sendStep)));
       if (!commitsFirst) runCallbacks(callbacks);
       return reply;
     } finally {
