@@ -13,6 +13,9 @@ use serde_json::Value;
 use crate::common::{Scratch, heavy};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+/// On a busy machine, a warning about leases may follow.
+const ALL_SERVED: &str =
+    "document.querySelector('#summary').textContent.startsWith('All shards are served.')";
 
 async fn press(page: &mut Page, node: &str, button: &str) {
     let press = format!(
@@ -86,7 +89,7 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
         page.look(1280, 800, "light").await;
         page.until("document.querySelectorAll('.node').length === 5")
             .await;
-        page.until("document.querySelector('#summary').textContent === 'All shards are served.'")
+        page.until(ALL_SERVED)
             .await;
         page.until("parseFloat(document.querySelector('#served').textContent) > 0")
             .await;
@@ -120,7 +123,7 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
         page.picture("rollout").await;
         page.until("[...document.querySelectorAll('.node')].every((card) => card.textContent.includes('v2'))")
             .await;
-        page.until("document.querySelector('#summary').textContent === 'All shards are served.'")
+        page.until(ALL_SERVED)
             .await;
         press(&mut page, "n2", "drain").await;
         page.until(&card("n2", "card.textContent.includes('drained')"))

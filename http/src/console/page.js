@@ -80,7 +80,7 @@ function rollout() {
 /** The beginning of the first warning. The details of each node have all of them in full. */
 function warnings() {
   const all = view.nodes.flatMap((node) => node.warnings.map((warning) => `${node.name} warns: ${warning.split(';')[0]}`));
-  return all.length ? `${all[0]}${all.length > 1 ? ` (and ${all.length - 1} more)` : ''}.` : null;
+  return all.length ? ` ${all[0]}${all.length > 1 ? ` (and ${all.length - 1} more)` : ''}.` : '';
 }
 
 function summary() {
@@ -92,11 +92,10 @@ function summary() {
   }
   if (silent.length) return ['bad', `${silent.map((node) => node.name).join(', ')} does not answer.`];
   if (!view.map.shards) return ['busy', 'The cluster is forming.'];
-  if (warnings()) return ['busy', `All shards are served, but ${warnings()}`];
-  if (rollout()) return ['busy', `All shards are served during a rollout: ${rollout()}.`];
-  if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.`];
-  if (view.frozen) return ['busy', 'All shards are served. An operator has frozen them.'];
-  return ['', 'All shards are served.'];
+  if (rollout()) return ['busy', `All shards are served during a rollout: ${rollout()}.${warnings()}`];
+  if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.${warnings()}`];
+  if (view.frozen) return ['busy', `All shards are served. An operator has frozen them.${warnings()}`];
+  return [warnings() ? 'busy' : '', `All shards are served.${warnings()}`];
 }
 
 const is_gone = (node) => node.state === 'failed' || node.state === 'left' || !node.said;
