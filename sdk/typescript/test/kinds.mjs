@@ -92,7 +92,7 @@ const app = express().use(paymentRoutes, routes, express.json({ strict: false })
 // Timers, messages and jobs must pass none of this.
 app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
-for (const kind of [users, carts, stock, notes, lists, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
+for (const kind of [users, carts, stock, notes, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
 app.post('/account/:key/old/:action', oldAccounts.nodeHandler('key', run));
 app.post('/account/:key/untyped/:action', nodeHandler(run));
 app.post('/cart/:key/as-user/:action', users.nodeHandler('key', run));
@@ -169,4 +169,4 @@ app.use((error, request, response, next) => (response.headersSent ? next(error) 
 
 // Stands for a graceful shutdown, but lets the tests continue.
 process.once('SIGTERM', () => events.push('terminated'));
-attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, accounts, orders, processes, payers, wallets]);
+attach(app.listen(process.env.PORT, '127.0.0.1'), [users, carts, stock, notes, lists, accounts, orders, processes, payers, wallets]);

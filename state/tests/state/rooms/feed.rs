@@ -92,16 +92,14 @@ impl World {
         }
     }
 
-    fn key_in_shard_0(&self) -> &'static str {
-        "a b c d e f g h i j k l m n o p q r s t"
-            .split(' ')
-            .find(|key| shard_of(key).0 == 0)
-            .unwrap()
+    fn key_in_shard_0(&self) -> String {
+        let mut keys = (0..1_000).map(|number| number.to_string());
+        keys.find(|key| shard_of(key).0 == 0).unwrap()
     }
 
     /// The node that serves the feed.
     fn home(&self) -> u16 {
-        self.owner(self.key_in_shard_0())
+        self.owner(&self.key_in_shard_0())
     }
 }
 
@@ -244,7 +242,7 @@ fn h3_a_node_whose_copy_lags_returns_all_that_was_acknowledged() {
         })
         .await;
         home.environment().pace_state(|| ms(200));
-        let key = world.key_apart_from(world.key_in_shard_0());
+        let key = world.key_apart_from(&world.key_in_shard_0());
         world.set_value(key, 1).await;
         assert_eq!(lines(&mut reader).await, [format!("{key} = 1")]);
     });

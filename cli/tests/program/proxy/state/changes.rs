@@ -15,6 +15,7 @@ fn changes_are_printed_followed_and_continued_until_a_trim() {
     let addr = proxy.node.addr.to_string();
     let run =
         |arguments: &[&str]| scratch.funk(&[&["state"], arguments, &["--connect", &addr]].concat());
+    proxy.value("ann").is(404, "");
     assert!(run(&["feed"]).succeeds().contains("0 B of 1.00 MiB"));
     proxy.store("ann", "first");
     let mut follow = scratch.command(&[
