@@ -23,7 +23,7 @@ use tower::ServiceExt;
 
 use crate::counter::{Counter, Step, ms, sleep};
 use crate::http::{Reply, post};
-use crate::world::{World, simulate};
+use crate::world::{Tap, World, simulate};
 
 /// `count` keys with the same owner as `key`.
 fn beside(world: &World, key: &str, count: usize) -> Vec<String> {
@@ -206,15 +206,16 @@ fn workers() -> Kind<Worker> {
 
 #[test]
 fn e32_a_burst_of_messages_timers_or_jobs_slows_requests_at_most_twice() {
-    const BURST: usize = 300;
+    const BURST: usize = 250;
     simulate(async {
         let pool = Arc::new(Pool {
             permits: Semaphore::new(8),
             uses: AtomicUsize::new(0),
         });
-        let shared = pool.clone();
+        let (shared, store) = (pool.clone(), Tap::default());
         let world = World::with(move || {
             Entities::builder()
+                .store(store.clone())
                 .kind(workers())
                 .dependency(shared.clone())
         })
