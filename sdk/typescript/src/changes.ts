@@ -45,7 +45,7 @@ export interface Reader {
 /** What this module needs of each kind, by its name. */
 type Kinds = ReadonlyMap<string, { codec: Codec<unknown>; readers: Map<string, Reader> }>;
 
-type Line = { type: string; kind: string; time_ms: number; state?: unknown } & Partial<Record<'key_hex' | 'item_hex' | 'text' | 'base64', string>>;
+type Line = { type: string; kind: string; time_ms: number; state?: unknown } & Partial<Record<'key' | 'key_hex' | 'item_hex' | 'text' | 'base64', string>>;
 
 /** Each handler, with its kinds. */
 export function readersOf(kinds: Kinds): (Reader & { name: string; kinds: string[] })[] {
@@ -62,7 +62,13 @@ export function readersOf(kinds: Kinds): (Reader & { name: string; kinds: string
 
 function changeOf({ time_ms, key_hex, item_hex, text, base64, state, ...rest }: Line, kinds: Kinds): Change<unknown> {
   const stored = base64 === undefined ? (text ?? (JSON.stringify(state) as string | undefined)) : Buffer.from(base64, 'base64');
-  const read = (codec: Codec<unknown> = json) => (stored === undefined ? undefined : codec.decode(stored));
+  function read(codec: Codec<unknown> = json): unknown {
+    try {
+      return stored === undefined ? undefined : codec.decode(stored);
+    } catch (cause) {
+      throw new TypeError(`a change of ${rest.kind} ${JSON.stringify(rest.key ?? key_hex)} cannot be read`, { cause });
+    }
+  }
   const decoded = (hex: string) => Buffer.from(hex, 'hex').toString();
   const change = { ...rest, time: new Date(time_ms), ...(key_hex && { key: decoded(key_hex) }), ...(item_hex && { item: decoded(item_hex) }) };
   // Decoded on demand, so that a handler can catch the error for one value and continue.
@@ -71,10 +77,19 @@ function changeOf({ time_ms, key_hex, item_hex, text, base64, state, ...rest }: 
   return change as Change<unknown>;
 }
 
+/** The handlers that have a page. One that the proxy has given up on must not overwrite the result of a later page. */
+const busy = new Set<string>();
+
 /** Runs the handler that a posted page names. */
 export async function handlePage(kinds: Kinds, body: Uint8Array): Promise<void> {
   const posted = json.decode<{ reader: string; reset: boolean; gap: ChangePage<unknown>['gap'] | null; epoch: string; changes: Line[] }>(body);
   const reader = readersOf(kinds).find(({ name }) => name === posted.reader);
   if (!reader) throw new TypeError(`the program has no handler of changes called ${posted.reader}`);
-  await reader.handler({ changes: posted.changes.map((line) => changeOf(line, kinds)), isReset: posted.reset, gap: posted.gap ?? undefined, epoch: posted.epoch });
+  if (busy.has(reader.name)) throw new Error(`the handler of changes ${reader.name} is still busy with an earlier page`);
+  busy.add(reader.name);
+  try {
+    await reader.handler({ changes: posted.changes.map((line) => changeOf(line, kinds)), isReset: posted.reset, gap: posted.gap ?? undefined, epoch: posted.epoch });
+  } finally {
+    busy.delete(reader.name);
+  }
 }

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -49,7 +50,11 @@ class Change(Generic[V_co]):
     def read(self, model: Any = Any, *, version: int = 1, migrate: Migrate | None = None) -> Any:
         """Decodes a row, an entry or a value. None if it was removed. `version` and `migrate` are those of the map."""
         schema = self.kind._schema if self.type == "value" else Schema(f"a row of {self.collection}", version, migrate)
-        return None if self.data is None else _codec.load(model, schema.read(model, self.data))
+        try:
+            return None if self.data is None else _codec.load(model, schema.read(model, self.data))
+        except Exception as error:
+            error.add_note(f"in a change of {self.kind.name} {self.key!r}")
+            raise
 
 
 @dataclass(frozen=True)
@@ -69,6 +74,16 @@ class ChangePage(Generic[V_co]):
 class Reader:
     handler: Callable[..., Any]
     has_state: bool
+    _running: threading.Lock = field(default_factory=threading.Lock, compare=False)
+
+    def run_alone(self, page: ChangePage) -> Any:
+        """A thread cannot be cancelled, and must not overwrite the result of a later page."""
+        if not self._running.acquire(blocking=False):
+            raise RuntimeError("the handler is still busy with an earlier page")
+        try:
+            return self.handler(page)
+        finally:
+            self._running.release()
 
 
 def _text(line: Mapping[str, Any], name: str) -> str | None:

@@ -24,9 +24,9 @@ async def handle(kinds: Mapping[str, Kind], header: Callable[[str], str], body: 
         posted = json.loads(body)
         if posted["reader"] not in readers:
             return Reply(404, b"the program has no such handler of changes")
-        handler = readers[posted["reader"]][0].handler
+        reader, _ = readers[posted["reader"]]
         page = read_page(posted, kinds)
-        result = handler(page) if inspect.iscoroutinefunction(handler) else await in_thread(handler, page)
+        result = reader.handler(page) if inspect.iscoroutinefunction(reader.handler) else await in_thread(reader.run_alone, page)
         # A decorator may hide that the handler is `async`.
         if inspect.isawaitable(result):
             await result

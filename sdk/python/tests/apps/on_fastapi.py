@@ -83,7 +83,7 @@ async def find(owner: str, cursor: str | None = None) -> list[str]:
 async def app(scope: Any, receive: Any, send: Any) -> None:
     if scope.get("path", "").startswith("/table/"):
         return await table.app_for(scope["path"])(scope, receive, send)  # type: ignore[no-any-return]
-    if dict(scope.get("headers", ())).keys() & {b"funk-kind", b"authorization"}:
+    if dict(scope.get("headers", ())).keys() & {b"funk-kind", b"authorization"} or scope.get("path") == "/.funk":
         return await shop(scope, receive, send)
     try:
         await api(scope, receive, send)

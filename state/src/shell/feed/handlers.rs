@@ -1,6 +1,7 @@
 //! Runs the program's handlers of changes on the owner of shard 0 (rule H9).
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,9 +43,11 @@ impl From<FeedError> for Failure {
 }
 
 /// One set of handlers during one ownership of the shard.
-struct Run<'a> {
+struct HandlerSet<'a> {
     feed: &'a Feed,
     guard: &'a ShardGuard,
+    /// Whether dropping a handler's future stops it. A thread of the proxy's program continues.
+    can_cancel: bool,
     /// Once it is set, each handler finishes its page and ends.
     is_ending: watch::Sender<bool>,
 }
@@ -81,9 +84,10 @@ impl Feed {
         let mut next = Some(registry.change_handlers.clone());
         while let Some(handlers) = next {
             lock(&self.failures).clear();
-            let run = Run {
+            let set = HandlerSet {
                 feed: self,
                 guard,
+                can_cancel: registry.discover_handlers.is_none(),
                 is_ending: watch::Sender::new(false),
             };
             let end = async {
@@ -92,12 +96,12 @@ impl Feed {
                     () = guard.draining() => None,
                     next = self.await_other_handlers(registry, &handlers) => next,
                 };
-                run.is_ending.send_replace(true);
+                set.is_ending.send_replace(true);
                 next
             };
             (next, _) = join(
                 end,
-                join_all(handlers.iter().map(|handler| run.serve(handler))),
+                join_all(handlers.iter().map(|handler| set.serve(handler))),
             )
             .await;
         }
@@ -130,7 +134,7 @@ impl Feed {
     }
 }
 
-impl Run<'_> {
+impl HandlerSet<'_> {
     async fn unless_ending<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut is_ending = self.is_ending.subscribe();
         tokio::select! {
@@ -181,6 +185,8 @@ impl Run<'_> {
         let page = |start| feed.page(start, &handler.filter, wait, self.guard.epoch());
         feed.timeline().await?;
         loop {
+            // A suspended copy of a cluster must not rewrite the real outside store.
+            feed.custody.until(|standing| !standing.halts_all()).await;
             let stored = feed.stored_position(&handler.name).await?;
             let found = match page(stored.clone().map_or(handler.start.clone(), Start::After)).await
             {
@@ -194,10 +200,31 @@ impl Run<'_> {
                 found => found?,
             };
             // The first read may have missed what the former owner has stored. This one follows a barrier.
-            if feed.stored_position(&handler.name).await? == stored {
+            if feed.stored_position(&handler.name).await? == stored && !feed.custody.is_suspended()
+            {
                 return Ok((stored, found));
             }
         }
+    }
+
+    async fn call(&self, handler: &ChangeHandler, page: Page) -> Result<(), String> {
+        let Feed { node, failures, .. } = self.feed;
+        let mut handled =
+            pin!(AssertUnwindSafe(async { (handler.handle)(page).await }).catch_unwind());
+        let late = format!("it did not finish a page within {PAGE_TIMEOUT:?}");
+        let result = match node.environment().timeout(PAGE_TIMEOUT, &mut handled).await {
+            Some(result) => result,
+            None if self.can_cancel => return Err(late),
+            // The late attempt could overwrite what a second one writes.
+            None => {
+                lock(failures).insert(
+                    handler.name.clone(),
+                    format!("{late}; if it hangs, restart the program"),
+                );
+                handled.await
+            }
+        };
+        result.unwrap_or_else(|_| Err("it panicked".to_owned()))
     }
 
     async fn handle(
@@ -208,18 +235,7 @@ impl Run<'_> {
     ) -> Result<(), Failure> {
         let position = page.position.clone();
         if !page.changes.is_empty() || page.is_reset || page.gap.is_some() {
-            let handled = AssertUnwindSafe(async { (handler.handle)(page).await }).catch_unwind();
-            let result = match self
-                .feed
-                .node
-                .environment()
-                .timeout(PAGE_TIMEOUT, handled)
-                .await
-            {
-                Some(Ok(result)) => result,
-                Some(Err(_)) => Err("it panicked".to_owned()),
-                None => Err(format!("it did not finish a page within {PAGE_TIMEOUT:?}")),
-            };
+            let result = self.call(handler, page).await;
             if !mutated(Mutant::FailedPageSkipped) {
                 result.map_err(Failure::Lasting)?;
             }

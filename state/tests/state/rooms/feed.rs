@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::feed::{Change, Changes, Event, FeedError, Gap, Handler, Page, Start, Value};
+use funk_state::internal::feed::with_discovery;
 use futures_util::future::join_all;
 
 use super::*;
@@ -502,7 +503,11 @@ fn h9_a_handler_continues_after_its_failures_and_on_the_next_node() {
         received.expect(&world, &["a = 2", "a = 3"]).await;
         let epochs = received.epochs.lock().unwrap().clone();
         assert!(epochs[&first] < epochs[&world.home()]);
+        world.client.suspend().await.unwrap();
         assert_eq!(world.client.forget_reader("copy").await, Ok(true));
+        sleep(7_000).await;
+        received.expect(&world, &[]).await;
+        world.client.resume().await.unwrap();
         received
             .expect(&world, &["reset after None", "a = 3"])
             .await;
@@ -538,4 +543,38 @@ fn h9_a_handler_that_lags_is_reported_and_begins_again_after_a_gap() {
         })
         .await;
     });
+}
+
+#[test]
+fn h9_a_slow_page_is_repeated_only_if_its_handler_can_be_cancelled() {
+    for (is_behind_proxy, expected) in [(false, 2), (true, 1)] {
+        simulate(async {
+            let attempts = Arc::new(Mutex::new(0));
+            let counted = attempts.clone();
+            let handler = move || {
+                let counted = counted.clone();
+                Handler::new("slow", move |_| {
+                    *counted.lock().unwrap() += 1;
+                    std::future::pending()
+                })
+            };
+            let world = World::with(move || {
+                let handler = handler.clone();
+                match is_behind_proxy {
+                    true => {
+                        with_discovery(fed(), move || std::future::ready(Some(vec![handler()])))
+                    }
+                    false => fed().on_changes(handler()),
+                }
+            })
+            .await;
+            assert!(
+                await_reason(&world, world.home(), "feed")
+                    .await
+                    .contains("did not finish")
+            );
+            sleep(1_000).await;
+            assert_eq!(*attempts.lock().unwrap(), expected);
+        });
+    }
 }
