@@ -250,6 +250,8 @@ fn the_usage_of_all_keys_adds_up_to_the_size_of_the_store() {
             total += keys.iter().map(|key| key.space.total()).sum::<u64>();
         }
         let counts = world.nodes[&1].cluster.status().entities.unwrap();
-        assert_eq!(total, counts.log_bytes);
+        // The directory of the receipt's period belongs to no key (rule E34).
+        const DIRECTORY_BYTES: u64 = 133;
+        assert_eq!(total + DIRECTORY_BYTES, counts.log_bytes);
     });
 }
