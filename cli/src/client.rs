@@ -9,6 +9,7 @@ use funk::ids::ClusterName;
 use funk::{CallError, Client, NodeId, NodeStatus};
 use funk_config::internal::credentials::{self, Identity};
 use funk_quic::QuicConfig;
+use tokio::time::Instant;
 
 use crate::arguments::{CLIENT, CLUSTER, HostPort, cluster_name, node_name};
 use crate::failure::Failure;
@@ -29,6 +30,10 @@ pub(crate) struct ClientArgs {
 
 /// A client's connection closes when the node has been silent for this long. Calls that wait on it are notified at once.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Short, so that the next address is tried soon.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+const CONNECT_ATTEMPTS: usize = 3;
 
 impl ClientArgs {
     /// For a cluster on this machine that runs without `--tls`.
@@ -67,9 +72,9 @@ impl ClientArgs {
         };
         let config = QuicConfig {
             idle_timeout: IDLE_TIMEOUT,
-            connect_timeout: Duration::from_secs(1),
+            connect_timeout: CONNECT_TIMEOUT,
             backoff_min: Duration::from_millis(20),
-            backoff_max: Duration::from_millis(250),
+            backoff_max: MAX_BACKOFF,
             ..QuicConfig::default()
         };
         let transport = identity.bind(local, config).map_err(Failure::error)?;
@@ -109,12 +114,50 @@ pub(crate) async fn status(
     client: &Client,
     addresses: &[SocketAddr],
 ) -> Result<NodeStatus, CallError> {
-    let mut asked = Err(CallError::Unreachable("there is no address".to_owned()));
-    for addr in addresses {
-        asked = client.status(*addr).await;
-        if asked.is_ok() {
-            break;
+    retry_timeouts(|| async {
+        let mut asked = Err(CallError::Unreachable("there is no address".to_owned()));
+        for addr in addresses {
+            asked = client.status(*addr).await;
+            if asked.is_ok() {
+                break;
+            }
+        }
+        asked
+    })
+    .await
+}
+
+/// Repeats a command's first query if it has timed out. An overloaded node responds late, and that is when operators need it.
+pub(crate) async fn retry_timeouts<T, E, F: Future<Output = Result<T, E>>>(
+    query: impl Fn() -> F,
+) -> Result<T, E> {
+    for _ in 1..CONNECT_ATTEMPTS {
+        let begun = Instant::now();
+        match query().await {
+            Err(_) if begun.elapsed() >= CONNECT_TIMEOUT => tokio::time::sleep(MAX_BACKOFF).await,
+            result => return result,
         }
     }
-    asked
+    query().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timeout_is_retried_but_a_rejection_is_not() {
+        for (takes, expected) in [(CONNECT_TIMEOUT, 3), (Duration::ZERO, 1)] {
+            let attempts = Cell::new(0);
+            let failed: Result<(), ()> = retry_timeouts(|| async {
+                attempts.set(attempts.get() + 1);
+                tokio::time::sleep(takes).await;
+                Err(())
+            })
+            .await;
+            assert_eq!((failed, attempts.get()), (Err(()), expected));
+        }
+    }
 }

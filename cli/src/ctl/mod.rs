@@ -205,13 +205,17 @@ impl CommonArgs {
         request: impl AsyncFn(&Client, SocketAddr) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         let (client, addresses) = self.client.start(slice::from_ref(&self.connect))?;
-        let mut asked = Err(CallError::Unreachable("there is no address".to_owned()));
-        for addr in addresses {
-            asked = request(&client, addr).await;
-            if asked.is_ok() {
-                break;
+        let asked = crate::client::retry_timeouts(|| async {
+            let mut asked = Err(CallError::Unreachable("there is no address".to_owned()));
+            for &addr in &addresses {
+                asked = request(&client, addr).await;
+                if asked.is_ok() {
+                    break;
+                }
             }
-        }
+            asked
+        })
+        .await;
         client.close().await;
         asked.map_err(|error| Failure::error(self.client.explain(&error)))
     }

@@ -26,14 +26,22 @@ Exit status: 0 it is done; 1 it is not, or no node responded; 2 invalid argument
 
 pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<Vec<String>, Failure> {
     let (client, addresses) = common.client.start(slice::from_ref(&common.connect))?;
-    let mut given = Err(OrderError::Unreachable("there is no address".to_owned()));
-    for addr in &addresses {
-        given = client.order(*addr, order.clone()).await;
-        if !matches!(given, Err(OrderError::Unreachable(_))) {
-            break;
+    // Only an order that has reached no node is repeated.
+    let given = client::retry_timeouts(|| async {
+        let mut error = OrderError::Unreachable("there is no address".to_owned());
+        for addr in &addresses {
+            match client.order(*addr, order.clone()).await {
+                Err(unreachable @ OrderError::Unreachable(_)) => error = unreachable,
+                given => return Ok(given),
+            }
         }
-    }
-    let status = client::status(&client, &addresses).await.ok();
+        Err(error)
+    });
+    let given = given.await.flatten();
+    let status = match given {
+        Ok(()) => client::status(&client, &addresses).await.ok(),
+        Err(_) => None,
+    };
     let owner = match (&order, &status) {
         (Order::Pin { shard, .. }, Some(status)) => {
             let map = client.shard_map(status.addr).await.ok();

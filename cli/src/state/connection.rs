@@ -7,7 +7,7 @@ use funk::Client;
 use funk_state::EntityClient;
 
 use crate::arguments::{HostPort, host_port};
-use crate::client::ClientArgs;
+use crate::client::{ClientArgs, retry_timeouts};
 use crate::failure::Failure;
 use crate::output::errln;
 
@@ -59,14 +59,17 @@ impl Connection {
         client: &Client,
         addresses: &[SocketAddr],
     ) -> Result<u32, Failure> {
-        let mut reason = String::new();
-        for address in addresses {
-            reason = match client.status(*address).await {
-                Ok(status) if status.shards > 0 => return Ok(status.shards),
-                Ok(_) => "the node has not joined a cluster yet; see `funk status`".to_owned(),
-                Err(error) => self.client.explain(&error),
-            };
-        }
-        Err(Failure::error(reason))
+        retry_timeouts(|| async {
+            let mut reason = String::new();
+            for address in addresses {
+                reason = match client.status(*address).await {
+                    Ok(status) if status.shards > 0 => return Ok(status.shards),
+                    Ok(_) => "the node has not joined a cluster yet; see `funk status`".to_owned(),
+                    Err(error) => self.client.explain(&error),
+                };
+            }
+            Err(Failure::error(reason))
+        })
+        .await
     }
 }

@@ -121,7 +121,23 @@ impl FindArgs {
         (lines.collect(), page.next)
     }
 
+    /// No error, because an index whose terms are set one by one is unknown while it is empty.
+    async fn warn_if_unknown(&self, entities: &EntityClient) {
+        if let Some(name) = &self.index
+            && let Ok(all) = entities.indexes().await
+            && !all
+                .iter()
+                .any(|index| index.kind == self.kind && index.name.as_ref() == Some(name))
+        {
+            crate::output::errln!(
+                "funk state: {} has no index {name:?} yet; see `funk state indexes`. A program behind the proxy declares an index with its first write or query",
+                self.kind
+            );
+        }
+    }
+
     pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
+        self.warn_if_unknown(entities).await;
         if self.count {
             let count = self
                 .query(entities)?

@@ -376,7 +376,7 @@ async fn execute(
         entities,
         count: shards,
     };
-    match command {
+    let result = match command {
         Command::Get {
             kind, key, rows, ..
         } => entities::get(all, kind, key, *rows).await,
@@ -546,7 +546,20 @@ async fn execute(
             entities.use_store().await,
             "the cluster now uses the store that its nodes were started with",
         ),
+    };
+    // Only after a failure, because a kind that has no entities may still have messages or indexes.
+    if let Err(failure) = &result
+        && let Command::Retry { kind, .. }
+        | Command::Resend { kind, .. }
+        | Command::Cancel { kind, .. }
+        | Command::Discard { kind, .. }
+        | Command::DropIndex { kind, .. } = command
+        && let Err(unknown) = entities.check_kind(kind, shards).await
+        && unknown.kind() == funk_state::ErrorKind::Invalid
+    {
+        return Err(Failure::error(format!("{}; {unknown}", failure.message)));
     }
+    result
 }
 
 fn done(result: Result<(), funk_state::Error>, text: &str) -> Result<u8, Failure> {

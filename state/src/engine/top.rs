@@ -60,9 +60,9 @@ impl Tally {
 pub(crate) struct Recent(VecDeque<(Time, Tally)>);
 
 impl Recent {
-    /// Ignores a record that is no entity.
+    /// Ignores a record that is no entity. Operators' commands lock a placeholder without a kind.
     pub(crate) fn add(&mut self, entity: &RecordKey, activity: Activity, now: Time) {
-        let Some(kind) = entity.entity_kind() else {
+        let Some(kind) = entity.entity_kind().filter(|kind| !kind.is_empty()) else {
             return;
         };
         if self.0.back().is_none_or(|(at, _)| now >= *at + PERIOD) {

@@ -73,7 +73,9 @@ impl Monitor {
                 let (failure, late) = match background {
                     // A survey would have to read every entity to find the timers in backoff.
                     Background::Timers => (
-                        metrics.failing_timer(self.node.now().lease),
+                        metrics
+                            .failing_timer(self.node.now().lease)
+                            .filter(|_| cluster.shard_map().member(cluster.node_id()).is_some()),
                         late_timers.clone(),
                     ),
                     Background::Messages | Background::Jobs => self.surveyed(background),
