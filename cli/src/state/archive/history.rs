@@ -56,7 +56,10 @@ fn describe(version: &Version) -> String {
         Cause::Gap => words.push("(after a gap in the archive)".to_owned()),
         _ => {}
     }
-    words.extend(version.deleted.then(|| "(deleted)".to_owned()));
+    words.extend(version.deleted.then(|| match version.cause {
+        Cause::Commit => "(deleted)".to_owned(),
+        _ => "(absent)".to_owned(),
+    }));
     words.extend(entity.state.iter().map(ToString::to_string));
     words.extend(entity.text.clone());
     let mut rest = version.clone();

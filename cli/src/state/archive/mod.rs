@@ -157,7 +157,12 @@ async fn verify(archive: &Archive, json: bool) -> Result<u8, Failure> {
         true => vec![output::json(&report)],
         false => lines,
     })?;
+    let until_ms = report.windows.last().map_or(0, |last| last.until_ms);
     match report.damaged.len() {
+        0 if until_ms < report.end_ms => Err(Failure::error(format!(
+            "the newest changes, up to {}, have no base; an archiver takes one while it runs",
+            format_time(report.end_ms)
+        ))),
         0 => check_not_empty(&report.windows),
         count => Err(Failure::error(format!(
             "{count} of its objects cannot be used; see \"Verify\" in docs/operating/archive.md"

@@ -88,6 +88,23 @@ async fn merge(
     written.await.map_err(failure)
 }
 
+/// Lets the archive get the last changes that a restore replaces, so that it can be undone. Returns whether it has suspended the cluster.
+async fn archive_the_present(archive: &Archive, entities: &EntityClient) -> Result<bool, Failure> {
+    let mut has_all = archive.catch_up(entities).await.map_err(Failure::error)?;
+    let is_followed = has_all == Some(true);
+    if is_followed {
+        errln!("suspending all changes, so that the archive gets the last of them");
+        entities.suspend().await.map_err(Failure::error)?;
+        has_all = Some(matches!(archive.catch_up(entities).await, Ok(Some(true))));
+    }
+    if has_all == Some(false) {
+        errln!(
+            "funk state: warning: the archive lacks the cluster's last changes, so no later restore can bring them back"
+        );
+    }
+    Ok(is_followed)
+}
+
 impl RestoreArgs {
     pub(in crate::state) async fn run(&self) -> Result<u8, Failure> {
         let Some(location) = &self.archive else {
@@ -109,7 +126,12 @@ impl RestoreArgs {
             }
             let mut file = Temporary::create().map_err(Failure::error)?;
             merge(archive, moment, &mut file, Compression::None).await?;
-            self.load(entities, file, "the merged backup").await
+            let is_suspended = self.replace && archive_the_present(archive, entities).await?;
+            let loaded = self.load(entities, file, "the merged backup").await;
+            if is_suspended && loaded.is_err() {
+                errln!("changes stay suspended until a restore succeeds, or `funk state resume`");
+            }
+            loaded
         };
         self.connection.run(restore).await
     }

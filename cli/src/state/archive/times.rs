@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use funk::runtime::Environment;
-use jiff::civil::{DateTime, Time};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
 const FORMS: &str = "write a time like '2027-01-05 14:06:30 +01:00', 'yesterday 14:06 Europe/Berlin', '10 minutes ago' or 'latest'";
+const TIMES_OF_DAY: [&str; 4] = ["%H:%M:%S%.f", "%H:%M", "%I:%M:%S %p", "%I:%M %p"];
 const ZONES: &str = "end it with UTC, an offset like +01:00, or a name like Europe/Berlin";
 
 /// Milliseconds since 1970, or `None` for the latest time of the archive.
@@ -64,21 +65,43 @@ fn parse(text: &str, now: Timestamp) -> Result<Timestamp, String> {
         Ok(_) => return Err(format!("{FORMS}; seconds since 1970 begin with @")),
         Err(_) => text.parse().ok(),
     };
-    exact.map_or_else(|| with_zone(text, now), Ok)
+    exact.map_or_else(|| with_zone(&normalised(text), now), Ok)
 }
 
 /// A date and a time of day. The date may be `today`, `yesterday` or left out.
 fn civil(text: &str, now: DateTime) -> Option<DateTime> {
-    let (day, time) = text.split_once(' ').unwrap_or(("today", text));
-    let date = match &*day.to_ascii_lowercase() {
-        _ if text.contains('-') => return text.parse().ok(),
-        "today" => now.date(),
-        "yesterday" => now.date().yesterday().ok()?,
-        _ => return None,
+    if let Ok(whole) = text.parse() {
+        return Some(whole);
+    }
+    let text = text.to_ascii_lowercase();
+    let (date, time) = match text.split_once(' ') {
+        Some(("today", time)) => (now.date(), time),
+        Some(("yesterday", time)) => (now.date().yesterday().ok()?, time),
+        Some((date, time)) if date.contains('-') => (date.parse().ok()?, time),
+        _ => (now.date(), &*text),
     };
-    let (hour, rest) = time.split_once(':')?;
-    let time: Time = format!("{hour:0>2}:{rest}").parse().ok()?;
-    Some(date.to_datetime(time))
+    let mut times = TIMES_OF_DAY
+        .iter()
+        .flat_map(|form| Time::strptime(form, time));
+    times.next().map(|time| date.to_datetime(time))
+}
+
+/// Rewrites what `date` and `date -R` print, and a Z after a time of day, as a date, a time and a zone.
+fn normalised(text: &str) -> String {
+    let words = Vec::from_iter(text.split_whitespace());
+    let (date, rest) = match &words[..] {
+        [name, day, month, year, rest @ ..] if name.ends_with(',') => ([*year, month, day], rest),
+        [_, month, day, rest @ .., year] => ([*year, month, day], rest),
+        _ => Default::default(),
+    };
+    match (
+        Date::strptime("%Y %b %d", date.join(" ")),
+        text.strip_suffix('Z'),
+    ) {
+        (Ok(date), _) => format!("{date} {}", rest.join(" ")),
+        (_, Some(local)) => format!("{local} Z"),
+        _ => words.join(" "),
+    }
 }
 
 fn zone(name: &str) -> Option<TimeZone> {
@@ -140,6 +163,11 @@ mod tests {
             "8:06:30 America/New_York",
             "today 13:06:30 UTC",
             "yesterday 23:06:30 +10:00",
+            "today 13:06:30Z",
+            "1:06:30 pm UTC",
+            "Tue Jan  5 13:06:30 UTC 2027",
+            "Tue Jan  5 01:06:30 PM UTC 2027",
+            "Tue, 05 Jan 2027 14:06:30 +0100",
             "60 minutes ago",
             "59m 60s ago",
             "An hour ago",
@@ -161,6 +189,7 @@ mod tests {
             ("2027-01-05 14:06:30", "time zone"),
             ("2027-01-05", "time zone"),
             ("14:06", "time zone"),
+            ("Tue Jan  5 13:06:30 CST 2027", "time zone"),
             ("2027-01-05 14:06 EST", "time zone"),
             ("2027-01-05 14:06 UTC+1", "time zone"),
             ("2026-10-25 02:30 Europe/Berlin", "+02 for the first or +01"),

@@ -21,7 +21,7 @@ const DEFAULT_BASE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Fewer changes than this are quick to replay, however small the base is.
 const MIN_REPLAY_BYTES: u64 = 1 << 30;
 /// How often the bases are listed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Archiver<'_> {
     pub(super) async fn maintain(&self) -> Infallible {
@@ -50,6 +50,10 @@ impl Archiver<'_> {
     async fn is_base_due(&self, Tip { header, .. }: &Tip, interval: Duration) -> Result<bool> {
         let newest = self.archive.bases().await?.pop();
         let Some(base) = newest.filter(|base| base.chain == header.chain) else {
+            if self.based_chain.swap(0, Relaxed) == header.chain {
+                let reason = "its bases were deleted by something else".to_owned();
+                (self.report)(Event::Gap { reason });
+            }
             return Ok(true);
         };
         let Ok(manifest) = intact::<Manifest>(self.archive.read(&base.name()).await)? else {

@@ -2,12 +2,17 @@
 
 use std::io::{Read, Seek, Write};
 use std::ops::ControlFlow;
+use std::time::Duration;
 
+use funk::runtime::Environment;
 use futures_util::TryStreamExt;
 
+use super::archiver::RETRY_INTERVAL;
 use super::merge::{Sorter, position};
-use super::{Archive, Moment, Result};
+use super::{Archive, Moment, Result, intact};
+use crate::api::client::EntityClient;
 use crate::format::periods::portable;
+use crate::internal::feed;
 use crate::operator::backup::file::Writer;
 use crate::operator::backup::{Progress, Summary};
 use crate::store::Change;
@@ -15,6 +20,8 @@ use crate::wire::Origin;
 
 /// Changes beyond this size go to the temporary file.
 const MAX_SORT_BYTES: usize = 64 << 20;
+/// Longer than another archiver takes to take over.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a backup is compressed. Both forms have the same format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,6 +34,33 @@ pub enum Compression {
 }
 
 impl Archive {
+    /// Waits up to ten seconds until the archive has all changes that a cluster has acknowledged, and returns whether it has.
+    /// `None` if the archive does not continue that cluster's feed, or the feed cannot be read.
+    ///
+    /// # Errors
+    ///
+    /// If the bucket is unavailable.
+    pub async fn catch_up(&self, client: &EntityClient) -> Result<Option<bool>> {
+        let environment = Environment::current();
+        let deadline = environment.now() + CATCH_UP_TIMEOUT;
+        let Some(Ok(head)) = environment
+            .timeout(CATCH_UP_TIMEOUT, feed::head(client))
+            .await
+        else {
+            return Ok(None);
+        };
+        let (bases, mut last) = (self.bases().await?, 0);
+        loop {
+            last = self.last_number(&bases, last).await?;
+            match intact(self.header(last).await)? {
+                Ok(header) if header.end.timeline != head.end.timeline => return Ok(None),
+                Ok(header) if header.end >= head.end => return Ok(Some(true)),
+                _ if environment.now() >= deadline => return Ok(Some(false)),
+                _ => environment.sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
     /// Writes a [backup](crate::backup) of the cluster as it was at a moment, in bounded memory.
     ///
     /// `temporary` is an empty file, which takes at most the changes since the moment's base. Both files are used on the calling thread.

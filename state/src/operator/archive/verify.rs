@@ -18,6 +18,8 @@ pub struct Report {
     pub damaged: Vec<Damage>,
     /// The times that can be restored without them, oldest first.
     pub windows: Vec<Window>,
+    /// The time of the newest intact segment. If the last window ends earlier, the newest changes have no base.
+    pub end_ms: u64,
     /// The first part of each base that has no manifest. It is being written, was interrupted, or has lost it.
     pub incomplete: Vec<String>,
 }
@@ -120,6 +122,7 @@ impl Archive {
             let number = damage.object.split(['/', '-']).nth(1);
             number.and_then(|number| number.parse().ok()) >= Some(kept)
         });
+        report.end_ms = stretches.last().map_or(0, |last| last.header.time_ms);
         report.windows = windows(&checked, &stretches);
         Ok(report)
     }

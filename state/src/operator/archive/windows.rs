@@ -80,6 +80,8 @@ pub(super) struct Chains {
     pub(super) all: Vec<Chain>,
     /// A segment after the last chain's end, so that this end is not the latest time.
     pub(super) damage: Option<Damage>,
+    /// The time of the newest segment, whose chain may have no base.
+    end_ms: u64,
 }
 
 impl Chains {
@@ -97,7 +99,8 @@ impl Chains {
                 return ArchiveError::NoSuchTime(text.to_owned());
             }
             (0, _) => "before the start",
-            _ if before == self.all.len() => "after the end",
+            _ if time_ms > self.end_ms => "after the end",
+            _ if before == self.all.len() => "without a base, in the newest part",
             _ => "in a gap",
         };
         let time = format_time(time_ms);
@@ -111,11 +114,12 @@ impl Archive {
     /// Reads only the last segment of each chain.
     pub(super) async fn chains(&self) -> Result<Chains> {
         let mut bases = self.bases().await?;
-        let (mut all, mut damage) = (Vec::new(), None);
+        let (mut all, mut damage, mut end_ms) = (Vec::new(), None, 0);
         let mut last = self.last_number(&bases, 0).await?;
         while bases.iter().any(|base| base.last <= last) {
             match intact(self.header(last).await)? {
                 Ok(header) => {
+                    end_ms = header.time_ms.max(end_ms);
                     let is_own = |base: &mut Base| base.chain == header.chain && base.last <= last;
                     let bases = Vec::from_iter(bases.extract_if(.., is_own));
                     if let Some(from_ms) = bases.iter().map(|base| base.time_ms).min() {
@@ -134,7 +138,11 @@ impl Archive {
             last = last.saturating_sub(1);
         }
         all.reverse();
-        Ok(Chains { all, damage })
+        Ok(Chains {
+            all,
+            damage,
+            end_ms,
+        })
     }
 
     /// Returns the times that the archive has, oldest first. Unlike [`verify`](Self::verify), it reads few objects.
@@ -154,8 +162,8 @@ impl Archive {
     /// If no window has the time, an object is damaged, or the bucket is unavailable.
     pub async fn find(&self, time_ms: Option<u64>) -> Result<Moment> {
         let chains = self.chains().await?;
-        let latest = chains.all.last().filter(|_| chains.damage.is_none());
-        let time_ms = time_ms.unwrap_or(latest.map_or(u64::MAX, |chain| chain.window.until_ms));
+        let latest = chains.damage.is_none().then_some(chains.end_ms);
+        let time_ms = time_ms.or(latest).unwrap_or(u64::MAX);
         let chain = chains.all.iter().rfind(|Chain { window, .. }| {
             window.from_ms <= time_ms
                 && (time_ms <= window.until_ms || mutated(Mutant::ArchiveHidesGap))

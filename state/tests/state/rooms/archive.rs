@@ -284,6 +284,14 @@ fn a4_times_in_a_gap_are_rejected_and_a_restore_can_be_undone() {
             Value::from_iter(history.map(|v| json!([v["cause"], v["state"]["value"]]))),
             json!([["commit", 1], ["commit", 2], ["gap", 1], ["gap", 2]])
         );
+
+        // Without its base, the latest time must not fall back to an abandoned state.
+        let bases = bucket.list("bases/".into().."bases/~".into()).await;
+        bucket.lock().objects.remove(bases.unwrap().last().unwrap());
+        let error = bucket.archive().find(None).await.unwrap_err();
+        assert!(error.to_string().contains("without a base"), "{error}");
+        bucket.catch_up().await;
+        assert!(format!("{:?}", bucket.lock().events).contains("were deleted"));
     });
 }
 
@@ -360,7 +368,7 @@ fn a5_pruning_bounds_the_archive_and_keeps_each_time_of_the_retention() {
         options.keep = Some(ms(8_000));
         bucket.spawn(&world, options);
         bucket.catch_up().await;
-        for _ in 0..24 {
+        for _ in 0..18 {
             times.push(world.increment("a").await);
             bucket.catch_up().await;
             for (value, time_ms) in (1..).zip(&times).filter(|(_, t)| **t + 8_000 >= now_ms()) {

@@ -29,9 +29,7 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
     until(|| state("archive URL --list"), |ran| !ran.out.is_empty());
     proxy.store("ann", "bad\x1b[2J");
     proxy.store("bob", "new");
-    // It writes a last segment.
-    archiver.signal(Signal::TERM);
-    assert!(archiver.0.wait().unwrap().success());
+    state("history proxy bob --archive URL --at now").succeeds();
 
     let history = state("history proxy ann --archive URL --json").json();
     assert!(history.len() == 2 && history[0]["text"] == "good");
@@ -50,8 +48,17 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
     proxy.value("bob").is(404, "");
 
     state("restore --archive URL").fails(1, &["--replace"]);
-    state("restore --archive URL --replace").succeeds();
-    proxy.value("bob").is(200, "new");
+    proxy.store("bob", "last");
+    then("restore --replace").succeeds();
+    proxy.value("bob").is(404, "");
+    // The archive has the last write before that restore.
+    let windows = || state("archive URL --list --json").json();
+    until(windows, |windows| windows.len() == 2);
+    archiver.signal(Signal::TERM);
+    assert!(archiver.0.wait().unwrap().success());
+    let end = windows()[0]["until_ms"].to_string();
+    state(&format!("restore --archive URL --replace --at {end}")).succeeds();
+    proxy.value("bob").is(200, "last");
     let file = scratch.join("backup");
     then(&format!("restore --output {file}")).succeeds();
     state(&format!("restore {file} --replace --suspended")).succeeds();
@@ -63,7 +70,7 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
     let verified = state("archive URL --verify");
     assert!(verified.out.contains(lost), "{verified:?}");
     verified.fails(1, &["cannot be used"]);
-    state("restore --archive URL --replace").fails(1, &[lost, "Nothing has changed"]);
+    then("restore --replace").fails(1, &[lost, "Nothing has changed"]);
 }
 
 #[test]
