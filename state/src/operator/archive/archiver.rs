@@ -13,11 +13,11 @@ use super::format::{Header, OBJECT_BYTES, SEGMENTS, Segment, numbered};
 use super::objects::sealed;
 use super::{Archive, ArchiveError, Result, intact};
 use crate::api::client::EntityClient;
-use crate::feed::{FeedError, Gap};
 use crate::internal::feed;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::ErrorKind;
 use crate::types::feed::check_reader_name;
+use crate::types::feed::{FeedError, Gap};
 use crate::types::limits::MAX_COMMIT_BYTES;
 
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);

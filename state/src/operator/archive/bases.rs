@@ -11,10 +11,10 @@ use super::format::{BASES, Base, Manifest, OBJECT_BYTES, PARTS, SEGMENTS};
 use super::merge::position;
 use super::objects::sealed;
 use super::{ArchiveError, Event, Result, intact};
-use crate::feed::{FeedError, Gap};
 use crate::internal::feed::{self, Point};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
+use crate::types::feed::{FeedError, Gap};
 use crate::types::limits::MAX_COMMIT_BYTES;
 
 const DEFAULT_BASE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);

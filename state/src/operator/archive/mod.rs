@@ -26,8 +26,8 @@ mod windows;
 use std::io;
 use std::sync::Arc;
 
-use crate::feed::FeedError;
 use crate::types::error::Error;
+use crate::types::feed::FeedError;
 pub use archiver::{Event, Options};
 pub use bucket::{Bucket, Folder};
 pub use entity::{Cause, Version};
