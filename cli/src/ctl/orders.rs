@@ -26,18 +26,15 @@ Exit status: 0 it is done; 1 it is not, or no node responded; 2 invalid argument
 
 pub(super) async fn give(common: &CommonArgs, order: Order) -> Result<Vec<String>, Failure> {
     let (client, addresses) = common.client.start(slice::from_ref(&common.connect))?;
-    // Only an order that has reached no node is repeated.
-    let given = client::retry_timeouts(|| async {
-        let mut error = OrderError::Unreachable("there is no address".to_owned());
-        for addr in &addresses {
-            match client.order(*addr, order.clone()).await {
-                Err(unreachable @ OrderError::Unreachable(_)) => error = unreachable,
-                given => return Ok(given),
-            }
+    // A query waits for a slow node, because an order that has timed out may have taken effect.
+    _ = client::status(&client, &addresses).await;
+    let mut given = Err(OrderError::Unreachable("there is no address".to_owned()));
+    for addr in &addresses {
+        given = client.order(*addr, order.clone()).await;
+        if !matches!(given, Err(OrderError::Unreachable(_))) {
+            break;
         }
-        Err(error)
-    });
-    let given = given.await.flatten();
+    }
     let status = match given {
         Ok(()) => client::status(&client, &addresses).await.ok(),
         Err(_) => None,
