@@ -19,11 +19,11 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
         let words = line.split(' ').map(|w| if w == "URL" { &url } else { w });
         scratch.funk(&Vec::from_iter(words))
     };
+    proxy.store("ann", "good");
     state("restore --archive URL").fails(1, &["no base"]);
     state("restore --archive URL --at 2027-01-05T14:06").fails(2, &["time zone"]);
     state("restore file --at now").fails(2, &["--at"]);
 
-    proxy.store("ann", "good");
     let mut archiver = scratch.command(&["state", "archive", &url, "--connect", &addr]);
     let mut archiver = Running(archiver.stdout(Stdio::null()).spawn().unwrap());
     until(|| state("archive URL --list"), |ran| !ran.out.is_empty());
@@ -77,6 +77,7 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
 fn an_archiver_says_that_the_feed_is_off() {
     let scratch = Scratch::new("archive-off");
     let proxy = Puppet::alone(&scratch, "--state log");
+    proxy.value("ann").is(404, "");
     let url = format!("file://{}", scratch.join("archive"));
     let addr = proxy.node.addr.to_string();
     let ran = scratch.funk(&["state", "archive", &url, "--connect", &addr]);

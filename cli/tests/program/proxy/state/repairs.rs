@@ -135,7 +135,11 @@ fn a_kind_needs_a_route_or_an_entity() {
             .fails(1, &["no kind \"notes\"", "cart"]);
         site.state(&command.replace("KIND", "note")).succeeds();
     }
-    for repair in ["retry notes a", "discard notes a --all", "drop-index notes"] {
+    for repair in [
+        "retry notes a",
+        "discard notes a --all",
+        "drop-index notes a",
+    ] {
         site.state(repair).fails(1, &["no kind \"notes\""]);
     }
     site.state("find note unknown")
