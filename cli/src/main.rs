@@ -92,7 +92,7 @@ enum Command {
     Status(status::StatusArgs),
     /// Inspect a cluster (nodes, shards, history, plan) and administer it (drain, pin, freeze, step-down, remove)
     Ctl(ctl::CtlArgs),
-    /// Read, list, export and import the entities of a running cluster
+    /// Inspect, query, repair, back up and restore the entities of a cluster
     #[command(after_help = state::EXAMPLES)]
     State(state::StateArgs),
     /// Give a node no new shards; it keeps the ones it owns
