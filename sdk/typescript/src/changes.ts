@@ -2,7 +2,7 @@
 import { json, type Codec } from './codecs.js';
 
 /** What all changes have. */
-interface Committed {
+export interface Committed {
   /** The name of the entity's kind. */
   kind: string;
   /** The entity's key. */
@@ -13,7 +13,11 @@ interface Committed {
   position: string;
 }
 
-/** One committed change of an entity. A value or row that was removed is `undefined`. `deleted` and `expired` also remove its maps and logs. */
+/**
+ * One committed change of an entity. `deleted` and `expired` also remove its maps and logs.
+ *
+ * `read` decodes a row or an entry. A value or row that was removed is `undefined`. `index` is that of the entry, or the first that a trim has left.
+ */
 export type Change<T> = Committed &
   (
     | { type: 'value'; readonly value: T | undefined }

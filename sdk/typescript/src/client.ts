@@ -93,7 +93,11 @@ function parseEvent(block: string) {
   return { type: field('event:')[0], id: field('id:')[0], data: field('data:'), isComment: block.startsWith(':') };
 }
 
-/** An HTTP client whose requests take effect once, whichever nodes fail meanwhile. */
+/**
+ * An HTTP client whose requests take effect once, whichever nodes fail meanwhile.
+ *
+ * {@link Client.fetch} describes its retries. `funk-cluster/client` exports it without any import of Node's, so it also runs in a browser.
+ */
 export class Client {
   readonly #url: string;
   readonly #options: Required<ClientOptions>;

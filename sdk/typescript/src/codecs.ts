@@ -1,6 +1,6 @@
 import { encodeOrBlame } from './paths.js';
 
-/** How values are stored. A string stands for its UTF-8 bytes. */
+/** How values are stored. A string stands for its UTF-8 bytes. Types are not checked at run time, unless the codec checks them. */
 export interface Codec<T> {
   /** Converts a value to what is stored, or throws. */
   encode(value: T): string | Uint8Array;
@@ -41,13 +41,15 @@ function rejectLossy(this: unknown, _name: string, value: unknown): unknown {
   throw new TypeError(`JSON has no ${lost}; use plain objects, arrays and finite numbers, or the codec structured, and await promises`);
 }
 
-/** Stores plain objects, arrays, strings, finite numbers, booleans and `null`. It is the default codec. */
+/** Stores plain objects, arrays, strings, finite numbers, booleans and `null`. It is the default codec, and the Python SDK can read it. */
 export const json = {
+  /** Converts a value to JSON. Throws a `TypeError` for what JSON would lose, such as a `Map` or `NaN`. */
   encode(value: unknown): string {
     if (typeof value === 'string' || Number.isFinite(value)) return JSON.stringify(value);
     const encoded: string | undefined = encodeOrBlame(value, (part) => JSON.stringify(part, rejectLossy));
     if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value, or call delete()`);
     return encoded;
   },
+  /** Parses JSON, without checking that it is a `T`. */
   decode: <T>(stored: string | Uint8Array): T => JSON.parse(text.decode(stored)) as T,
 };

@@ -7,7 +7,7 @@ import { tail, wait, type Source, type TailOptions, type WaitOptions } from './t
 /** How many rows or entries an iterator reads with one call. */
 const PAGE_LENGTH = 256;
 
-/** Items are ordered by their UTF-8 bytes. */
+/** Which rows of a map to read. Items are ordered by their UTF-8 bytes. */
 export interface Range {
   /** Only items that start with this. */
   prefix?: string;
@@ -37,6 +37,7 @@ type Rows = { length: number; rows: (Body & { item: string })[] };
 type Entries = { first: number; next: number; entries: (Body & { index: number; id: string })[] };
 
 class Collection<T, Page> {
+  /** @hidden */
   constructor(
     protected readonly session: Session,
     protected readonly path: string,
@@ -61,7 +62,7 @@ export class MapReader<T> extends Collection<T, Rows> {
     return (await this.page({ limit: 0 })).length;
   }
 
-  /** All rows in the range, read a page at a time. */
+  /** All rows in the range, for `for await`. They are read a page at a time. */
   async *range({ limit = Infinity, ...bounds }: Range = {}): AsyncGenerator<[item: string, value: T]> {
     while (limit > 0) {
       const { rows, length } = await this.page({ ...bounds, limit: Math.min(limit, PAGE_LENGTH) });
@@ -134,7 +135,7 @@ export class LogReader<T> extends Collection<T, Entries> {
     return { first, next };
   }
 
-  /** The entries from an index on, read a page at a time. */
+  /** The entries from an index on, for `for await`. They are read a page at a time. */
   async *read({ from = 0, limit = Infinity } = {}): AsyncGenerator<Entry<T>> {
     while (limit > 0) {
       const page = await this.page({ from, limit: Math.min(limit, PAGE_LENGTH) });

@@ -17,7 +17,7 @@ const MAX_INDEX_VERSION = 2 ** 32 - 2;
 
 /** How the values of a kind are stored, and how requests reach its entities. */
 export interface KindOptions<T> extends Versioning<T> {
-  /** `json` by default. */
+  /** The codec of the entities' values: `json` by default. */
   codec?: Codec<T>;
   /** Converts a key to its canonical form, as `Number` does, or throws. Any other spelling fails with 404, and reaches no entity. */
   key?: (key: string) => Key;

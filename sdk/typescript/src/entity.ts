@@ -67,6 +67,8 @@ export interface Snapshot<T> {
  *
  * The first read locks the key. Writes are buffered, so they return nothing, and later reads see them. All commit together, before
  * the client gets the response.
+ *
+ * The names of maps, logs, timers and jobs are visible ASCII without `/` and `?`. The items of a map are any strings.
  */
 export class Entity<T = unknown> {
   /** The name of its kind: `proxy`, unless its route has `kind=`. */
@@ -134,7 +136,7 @@ export class Entity<T = unknown> {
     if (this.#caller !== expected) throw new WrongCaller(expected);
   }
 
-  /** A copy of the value. To store a change of it, call `set`. */
+  /** A copy of the value, or `undefined` if there is none. To store a change of it, call `set`. */
   get(): Promise<T | undefined> {
     return this.#session.withValue((stored) => this.#decode(stored));
   }
@@ -190,7 +192,7 @@ export class Entity<T = unknown> {
     return json.decode<{ terms: string[] }>((await this.#session.read(`/indexes/${checkName(index)}`)) ?? '').terms.map(unescapeBytes);
   }
 
-  /** Reads of what is durable, without the lock. */
+  /** Reads of what is durable. On a route without `state=inline` they wait for no lock. */
   get snapshot(): Snapshot<T> {
     return {
       get: () => this.#session.read('/snapshot').then((stored) => this.#decode(stored)),
@@ -213,7 +215,7 @@ export class Entity<T = unknown> {
     this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}${notify}`, hasKind ? encodeMessage(message) : json.encode(message));
   }
 
-  /** Calls another entity: see `Kind.call`. Its changes commit by themselves, whatever becomes of this transaction. */
+  /** Calls another entity: see {@link Kind.call}. Its changes commit by themselves, whatever becomes of this transaction. */
   call<U, Reply>(kind: Kind<U>, key: Key, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
     const run = async () => {
       this.#requireHandler(kind.definition, 'message', message?.type);

@@ -1,9 +1,11 @@
 /** A failure with an HTTP status. Network errors keep their own types. */
 export class FunkError extends Error {
+  /** The name of the error's class. */
   override readonly name: string = 'FunkError';
   /** Whether the handler of a call has thrown it, so that the call has changed nothing. */
   readonly isHandled: boolean = false;
 
+  /** Throw one with a 4xx status to reject a request, a call or a message. */
   constructor(
     /** The HTTP status. */
     readonly status: number,

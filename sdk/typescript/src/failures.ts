@@ -11,11 +11,13 @@ const PRIVATE_FIELD = /^(config|options|request|req|headers)$/;
 
 /** Throw it, or an error with it as a `cause`, to make a job fail for good. The kind's `onJobFailed` gets the reason. */
 export class GiveUp extends Error {
+  /** The name of the error's class. */
   override readonly name = 'GiveUp';
 }
 
 /** The awaited job has failed for good, or was aborted. The message is the reason. */
 export class JobFailed extends Error {
+  /** The name of the error's class. */
   override readonly name = 'JobFailed';
 }
 

@@ -1,7 +1,15 @@
+/**
+ * Durable state for programs behind `funk proxy --state`.
+ *
+ * Begin with {@link Kind}, which makes the handlers of routes, and registers those of messages, timers and jobs. A handler gets an
+ * {@link Entity} or a {@link Job}. {@link attach} or {@link attachFetch} connects the kinds to your server.
+ *
+ * @module funk-cluster
+ */
 export { attach, attachFetch, type FetchApp } from './attach.js';
 export type { Posted } from './caller.js';
 export { checkCron, type CallOptions } from './calls.js';
-export type { Change, ChangePage } from './changes.js';
+export type { Change, ChangePage, Committed } from './changes.js';
 export * from './client.js';
 export type { DurableLog, DurableMap, Entry, LogReader, MapReader, Range } from './collections.js';
 export type { Derive, KindOptions } from './definition.js';

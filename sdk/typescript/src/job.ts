@@ -21,7 +21,7 @@ const resultJson: Codec<unknown> = {
   decode: (stored) => (stored.length === 0 ? undefined : json.decode(stored)),
 };
 
-/** With a field of the policy, the step is retried by itself. */
+/** The codec and the retries of a step. With a field of the policy, the step is retried by itself. */
 export interface StepOptions<R> extends RetryPolicy {
   /** The codec of the result: JSON by default. */
   codec?: Codec<R>;
@@ -65,6 +65,8 @@ export class Job<T = unknown> extends Entity<T> {
    *
    * An action that fails or is cut off runs again, with the same `id`. Pass that to the outside service as an idempotency key.
    * If the job catches its error and continues, later attempts get that error, and do not run the action.
+   *
+   * The result is JSON or nothing, unless `options` has another codec. With `attempts`, `backoff` or `maxBackoff` the step is retried by itself.
    */
   step<R>(name: string, action: (id: string) => R | Promise<R>, options: Codec<NoInfer<R>> | StepOptions<NoInfer<R>> = {}): Promise<R> {
     const replayed = this.#attempt.replayed(name, 'encode' in options ? options : (options.codec ?? (resultJson as Codec<R>)));
@@ -74,12 +76,16 @@ export class Job<T = unknown> extends Entity<T> {
     return this.#attempt.track(() => this.#attempt.step({ name, action, codec, policy }));
   }
 
-  /** A step that changes the entity. Its result is committed with its changes, so they take effect exactly once. If it throws, they are discarded. */
+  /**
+   * A step that changes the entity. Its result is committed with its changes, so they take effect exactly once. If it throws, they are discarded.
+   *
+   * `change` cannot contain a step, a wait or `commit`.
+   */
   updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, codec = resultJson as Codec<NoInfer<R>>): Promise<R> {
     return this.#attempt.replayed(name, codec) ?? this.#attempt.track(() => this.#attempt.updateOnce({ name, action: () => change(this), codec }));
   }
 
-  /** The stored result of a step, if it has one. It runs nothing, and locks the key like any read. */
+  /** The stored result of a step, or `undefined`. It runs nothing, and locks the key like any read. */
   result<R>(name: string, codec = resultJson as Codec<R>): Promise<R | undefined> {
     return this.#attempt.track(() => this.#read(name, '', codec));
   }
@@ -96,6 +102,7 @@ export class Job<T = unknown> extends Entity<T> {
    * The value of the signal `name`, or `undefined` if the timeout has come first. That counts from the first attempt that gets here.
    *
    * If it has to wait, the attempt ends as soon as no step runs. The job later starts again from its first line.
+   * Without `timeout` it waits without end.
    */
   waitFor<S>(name: string, timeout?: When, codec: Codec<S> = json): Promise<S | undefined> {
     return this.#wait('waits', name, () => (timeout === undefined ? undefined : time(timeout)), codec);
@@ -150,13 +157,21 @@ export class Job<T = unknown> extends Entity<T> {
     });
   }
 
-  /** Sets what those who wait for the job get once it has ended. It stays until the job is started again. */
+  /**
+   * Sets what those who wait for the job get once it has ended. It stays until the job is started again.
+   *
+   * What the job's handler returns is ignored.
+   */
   setResult<R>(value: R, codec: Codec<R> = json): void {
     this.#attempt.requireWorkflows();
     this.#session.write('PUT', '/result', this.#attempt.encode(this.jobName, value, codec));
   }
 
-  /** A step that waits for another job of any entity, as `Kind.jobResult` does. Several can run at once. */
+  /**
+   * A step that waits for another job of any entity, as {@link Kind.jobResult} does. Several can run at once.
+   *
+   * Returns the result of that job, or rejects with `JobFailed`.
+   */
   async waitForJob<R>(name: string, kind: Pick<Kind, 'name'>, key: Key, job: string, codec: Codec<R> = json): Promise<R | undefined> {
     const ask = async (): Promise<Outcome> => {
       const outcome = await askOutcome(this.#session, kind.name, (kind as Partial<Kind>).definition?.checkKey(key) ?? keyText(key), job, POLL_SECONDS);

@@ -19,11 +19,13 @@ export interface Message<T = unknown, Reply = unknown> {
   readonly version: number;
   /** What the handler gets. */
   readonly data: T;
+  /** Carries the type of the reply, and does not exist at run time. */
   readonly [REPLY]?: Reply;
 }
 
 /** Makes messages, and names them in `Kind.on`. */
 export interface MessageType<T, Reply> {
+  /** Makes a message for `send` or `call`. */
   (data: T): Message<T, Reply>;
   /** The name that is stored with each message. */
   readonly type: string;

@@ -9,9 +9,9 @@ export type Prefix<K> = K extends string ? string : K extends Uint8Array ? Uint8
 
 /** Conditions on terms of the type `K`, all of which must hold. */
 export interface Query<K = Term> {
-  /** Only this term. `undefined` is an error. */
+  /** Only this term. `undefined` is an error, so that a missing parameter does not match everything. */
   equal?: K;
-  /** Leave it out for all terms: `undefined` is an error. */
+  /** Texts that start with this text, or tuples that start with these items. Leave it out for all terms: `undefined` is an error. */
   prefix?: Prefix<K> | undefined;
   /** The inclusive lower bound. */
   from?: K | Prefix<K> | undefined;
@@ -41,7 +41,7 @@ export interface Found<V = undefined> {
   value: V;
 }
 
-/** Ordered by term, and then by key. A page can be short or empty although `next` is set. */
+/** Matches, ordered by term, and then by key. A page can be short or empty although `next` is set. */
 export interface Page<V = undefined> {
   /** The matches. */
   entries: Found<V>[];

@@ -7,6 +7,7 @@ import { checked } from './readback.js';
  * Keeps what `structuredClone` keeps, such as `Date`, `Map`, `Set`, `BigInt`, typed arrays and cycles, in V8's binary format.
  *
  * It rejects what would not read back the same, such as a function or an instance of your own class.
+ * The format differs between Node and Bun.
  */
 export const structured = checked<unknown>({
   encode: (value) => encodeOrBlame(value, serialize),

@@ -8,6 +8,7 @@ import type { Session } from './session.js';
 
 /** The entity of a log was deleted or has expired, or that cannot be ruled out. Authorise the reader again. The status is 410. */
 export class LogEnded extends PlatformError {
+  /** The name of the error's class. */
   override readonly name = 'LogEnded';
 
   constructor() {
@@ -17,6 +18,7 @@ export class LogEnded extends PlatformError {
 
 /** Entries of a log were deleted before they were read. The status is 410. */
 export class LogTrimmed extends PlatformError {
+  /** The name of the error's class. */
   override readonly name = 'LogTrimmed';
 
   constructor() {

@@ -1,8 +1,12 @@
 // Values as bytes that sort like them. "Terms" in docs/building/queries.md specifies these for all languages.
 import { types } from 'node:util';
 
-/** Numbers, bigints and dates sort together. An array is a tuple, which sorts by its first item, then by its second. */
 // The empty tuple makes TypeScript infer tuples.
+/**
+ * What an index finds entities by. A number must be finite, and a `bigint` has up to 64 bits.
+ *
+ * Numbers, bigints and dates sort together. An array is a tuple, which sorts by its first item, then by its second.
+ */
 export type Term = string | number | bigint | boolean | Date | Uint8Array | readonly [] | readonly Term[];
 
 const SIGN = 1n << 63n;

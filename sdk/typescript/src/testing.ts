@@ -1,4 +1,8 @@
-// A real cluster for tests, with any test runner: a thin wrapper of `funk dev --json`.
+/**
+ * A real cluster for tests, with any test runner: a thin wrapper of `funk dev --json`.
+ *
+ * @module funk-cluster/testing
+ */
 import { spawn } from 'node:child_process';
 import { mkdtemp, readFile, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
@@ -19,7 +23,7 @@ export interface ClusterOptions {
   command: string[];
   /** For `funk dev` and the proxy, such as `['--key', 'path:1']`. */
   flags?: string[];
-  /** 1 by default. */
+  /** The number of nodes: 1 by default. */
   nodes?: number;
   /** The program's working directory. */
   cwd?: string | URL;
@@ -37,7 +41,12 @@ export interface Status {
   nodes: { name: string; state: string; url: string; state_url_file?: string }[];
 }
 
-/** A local cluster of real processes, for tests. */
+/**
+ * A local cluster of real processes, for tests.
+ *
+ * It runs `funk dev`, and works with any test runner, Jest included. It finds the program in `FUNK_PROGRAM`, in its package, or on the `PATH`.
+ * `kill`, `restart`, `pause` and `resume` act on all nodes unless you name one.
+ */
 export class Cluster {
   /** A client for `url`. */
   readonly client: Client;
@@ -47,9 +56,9 @@ export class Cluster {
     readonly url: string,
     /** The address of the console. */
     readonly console: string,
-    /** Ends the processes that `start` has started, and deletes their data. */
+    /** Ends the processes that `start` has started, and deletes their data. Call it in `after` or `afterAll`, or use `await using`. */
     readonly stop: () => Promise<void> = async () => {},
-    /** The end of their output. */
+    /** The last output of the processes that `start` has started. */
     readonly logs: () => string = () => '',
   ) {
     this.client = new Client(url);

@@ -4,7 +4,7 @@ import { FunkError } from './error.js';
 
 /** The version of a value or message, and the migration of older ones. */
 export interface Versioning<T> {
-  /** 1 by default. Raise it when the meaning or the name of a field changes. */
+  /** The present version: 1 by default. Raise it when the meaning or the name of a field changes. */
   version?: number;
   /** Converts what an older version has written into the present type. Required from version 2. */
   migrate?(version: number, old: never): T;

@@ -1,4 +1,12 @@
-"""Durable state for programs behind `funk proxy --state`. The modules `fastapi`, `asgi` and `wsgi` give a request its entity."""
+"""Durable state for programs behind `funk proxy --state`.
+
+Begin with `Kind`, which names a set of entities and registers their handlers. An `async def` handler gets an `AsyncEntity` or an `AsyncJob`,
+and a `def` handler an `Entity` or a `Job`. Writes are buffered, and are not awaited. A duration is a number of seconds or a `timedelta`.
+
+- `funk_cluster.fastapi`, `funk_cluster.asgi` and `funk_cluster.wsgi` give a request its entity.
+- `funk_cluster.pytest_plugin` and `funk_cluster.testing` start clusters for tests.
+- `funk_cluster.langgraph` has a checkpointer.
+"""
 
 from ._calls import CallError
 from ._changes import Change, ChangePage

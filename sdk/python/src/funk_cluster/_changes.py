@@ -24,9 +24,13 @@ class Change(Generic[V_co]):
     """One committed change of an entity. `deleted` and `expired` also remove its maps and logs."""
 
     type: ChangeType
+    """What has changed. It decides which of `collection`, `item`, `index` and `data` are set."""
     kind: "Kind[V_co]"
+    """The entity's kind."""
     key: str
+    """The entity's key."""
     time: datetime
+    """When the change was committed. For the present state, when that was read."""
     position: str
     """The place after this change, as `funk state changes --from` takes it."""
     collection: str | None
@@ -62,6 +66,7 @@ class ChangePage(Generic[V_co]):
     """Consecutive changes, oldest first."""
 
     changes: Sequence[Change[V_co]]
+    """The changes, oldest first."""
     is_reset: bool
     """Whether the present state follows. Empty your copy."""
     gap: Literal["trimmed", "new-timeline"] | None

@@ -86,11 +86,14 @@ class Client(httpx2.Client):
 
     It retries after a broken connection, a timeout, 502, 503 and 504, with a random backoff and not before `Retry-After`.
     When no further attempt can begin within `retry_for` seconds, the last outcome is the caller's.
+
+    Only routes with a key deduplicate the attempts.
     """
 
     def __init__(self, base_url: str | None = None, *, retry_for: float = 60, **options: Any) -> None:
         super().__init__(**_options(base_url, options))
         self.retry_for = retry_for
+        """The seconds within which a further attempt of a request may begin."""
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Sends a request, and retries it with one `Idempotency-Key`."""
@@ -108,7 +111,10 @@ class Client(httpx2.Client):
             time.sleep(retries.delay)
 
     def follow(self, url: str, *, after: str | None = None) -> Generator[httpx2.ServerSentEvent, None, None]:
-        """The events of a log without end, each once, optionally after an event's `id`. An error status raises `FunkError`."""
+        """The events of a log without end, each once, optionally after an event's `id`. An error status raises `FunkError`.
+
+        Each event has `event`, `id`, `data` and `json()`. The client reconnects with `Last-Event-ID`.
+        """
         cursor = Cursor(after)
         while True:
             with self.stream("GET", url, headers=cursor.headers) as response, suppress(*RETRIED_ERRORS):
@@ -124,6 +130,7 @@ class AsyncClient(httpx2.AsyncClient):
     def __init__(self, base_url: str | None = None, *, retry_for: float = 60, **options: Any) -> None:
         super().__init__(**_options(base_url, options))
         self.retry_for = retry_for
+        """The seconds within which a further attempt of a request may begin."""
 
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Sends a request, and retries it with one `Idempotency-Key`."""

@@ -24,8 +24,11 @@ class Entry(Generic[T]):
     """An entry of a log. A client that follows the log can continue after `id`."""
 
     index: int
+    """Its position in the log, from 0."""
     id: str
+    """The id of its event, which `wait`, `tail` and `Client.follow` take as `after`."""
     value: T
+    """What was appended."""
 
 
 class LogEnded(FunkError):
@@ -152,7 +155,7 @@ class BaseLog(Collection[T]):
     _resource = "logs"
 
     def append(self, value: T) -> None:
-        """Followers get the entry once it is durable."""
+        """Adds an entry at the end. Followers get it once it is durable."""
         self._write("POST", "", self._session.encode(self._model, value))
 
     def trim(self, before: int) -> None:

@@ -85,7 +85,10 @@ class Snapshot(View[V]):
     @overload
     def get(self, *, default: V = ...) -> V: ...
     def get(self, model: Any = None, default: Any = ...) -> Any:
-        """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
+        """The entity's value. If it has none, a copy of `default`, or else `model()`.
+
+        Pass `model` only if the kind has none. Except in a snapshot, the changes that you make to the value in place are stored.
+        """
         return self._session.run(self._get(model, default))
 
     def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> Map[T]:
@@ -114,7 +117,10 @@ class AsyncSnapshot(View[V]):
     @overload
     async def get(self, *, default: V = ...) -> V: ...
     async def get(self, model: Any = None, default: Any = ...) -> Any:
-        """The value, or else a copy of `default`, or else `model()`. An entity stores the changes that you make to it."""
+        """The entity's value. If it has none, a copy of `default`, or else `model()`.
+
+        Pass `model` only if the kind has none. Except in a snapshot, the changes that you make to the value in place are stored.
+        """
         return await self._session.arun(self._get(model, default))
 
     def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> AsyncMap[T]:
@@ -170,7 +176,7 @@ class BaseEntity(View[V]):
         self._session.set(value)
 
     def delete(self) -> None:
-        """Deletes the value, the collections, the timers and the jobs."""
+        """Deletes the whole entity: its value, collections, timers and jobs."""
         self._session.delete()
 
     @overload
@@ -184,6 +190,8 @@ class BaseEntity(View[V]):
 
         If that handler rejects it, the sender's `on_rejected` handler is told.
         Without a kind it carries no type, and is posted to `--inbox` for the kind `proxy`.
+
+        Call it as `send(kind, key, message)` or `send(key, message)`. `after` delays it, by seconds or a `timedelta`.
         """
         if arguments and isinstance(arguments[0], Kind):
             self._send_typed(_after(after), *arguments, **named)
@@ -206,12 +214,18 @@ class BaseEntity(View[V]):
             kind._handler(work, name)
 
     def set_timer(self, name: str, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
-        """Sets or replaces a timer, for the handler of its name or for `--timer`. A number is in seconds."""
+        """Sets or replaces a timer, for the handler of its name or for `--timer`.
+
+        Give either `after`, as seconds or a `timedelta`, or `at`, a `datetime`.
+        """
         self._check_handler("timer", name)
         self._session.write("PUT", f"{new_name('timers', name)}?{_when(after, at)}")
 
     def set_repeating_timer(self, name: str, *, every: float | timedelta | None = None, cron: str | None = None, zone: str = "UTC") -> None:
-        """Sets a timer that fires at an interval, or by a cron expression in a time zone. Setting the same again changes nothing."""
+        """Sets a timer that fires at an interval, or by a cron expression in a time zone. Setting the same again changes nothing.
+
+        For example `every=60`, or `cron="30 9 * * MON-FRI", zone="Europe/Berlin"`. The handler finds the time that it fires for in `planned_time`.
+        """
         times = repetition(every, cron, zone)
         self._check_handler("timer", name)
         self._session.require_current()
@@ -222,7 +236,7 @@ class BaseEntity(View[V]):
         self._session.write("DELETE", named("timers", name))
 
     def set_expiry(self, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
-        """Deletes the entity at that time. A number is in seconds."""
+        """Sets when the entity is deleted: `after` some seconds or a `timedelta`, or `at` a `datetime`."""
         self._session.write("PUT", f"/expiry?{_when(after, at)}")
 
     def cancel_expiry(self) -> None:
@@ -263,7 +277,7 @@ class BaseEntity(View[V]):
         self._session.write("POST", named("jobs", name) + "/abort", (reason.strip() or "it was aborted").encode(errors="replace"))
 
     def follow(self, log: str, *, last: int | None = None, not_before: int | None = None, max_age: float | timedelta | None = None) -> None:
-        """Makes the proxy replace the body of a 2xx response by this log, as server-sent events.
+        """Makes the proxy replace the body of a 2xx response by this log, as server-sent events: from its start, or from its `last` entries.
 
         The client gets no entry with an index below `not_before`. The stream ends with the entity, or after `max_age` (a number is in
         seconds). The client then reconnects, and is authorised again.
@@ -382,15 +396,21 @@ class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
         return await self._session.arun(self._has_job(name))
 
     async def signal_job(self, job: str, name: str, value: object) -> bool:
-        """See `Entity.signal_job`."""
+        """Commits a value for the job's `wait_for(name)` with this transaction. It is kept if the job does not wait yet.
+
+        `Entity.signal_job` has the details.
+        """
         return await self._session.arun(self._signal_job(job, name, value))
 
     async def send_event(self, job: str, name: str, value: object) -> bool:
-        """See `Entity.send_event`."""
+        """Commits one of the values that the job takes in order, with `next_event(name)`. False if the job has ended or failed for good."""
         return await self._session.arun(self._signal_job(job, name, value, is_event=True))
 
     async def take_unread_signals(self, job: str, model: Any = Any) -> list[tuple[str, Any]]:
-        """See `Entity.take_unread_signals`."""
+        """Removes and returns the names and values of the signals and events that jobs of this name had not consumed when they ended.
+
+        `Entity.take_unread_signals` has the details.
+        """
         return await self._session.arun(self._take_unread_signals(job, model))
 
     @overload
@@ -405,7 +425,10 @@ class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
     @overload
     async def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     async def call(self, kind: Kind, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
-        """See `Entity.call`."""
+        """Runs the handler that `kind` has for the message, and returns its result. Raises `CallError`.
+
+        `Entity.call` has the details.
+        """
         return await _wire.arun(kind._call(self._session, key, message, reply, idempotency_key))
 
     async def commit(self) -> None:
@@ -424,6 +447,8 @@ class transaction(Generic[V]):
     Raises `FunkError` with 421 if another node owns the key, and with 412 if the key has changed its owner since `epoch`.
 
     With `pipelined`, reads return changes that are not durable yet. Pass what you read to nothing but the entity until the block has ended.
+
+    It runs on the key's owner, and needs FUNK_STATE_URL_FILE.
     """
 
     def __init__(self, key: Key, epoch: int | None = None, *, kind: Kind[V] | None = None, pipelined: bool = False) -> None:

@@ -33,7 +33,9 @@ class Winner:
     """The signal, event or step that has won a race."""
 
     name: str
+    """The name of the signal, event or step."""
     value: Any
+    """The value of the signal or event, or the step's result."""
 
 
 def _models(names: Names) -> Mapping[str, Any]:
@@ -50,10 +52,14 @@ class BaseJob(BaseEntity[V]):
     def __init__(self, session: Session, name: str, attempt: Attempt | None = None) -> None:
         super().__init__(session)
         self.name = name
+        """The name of this job, with its suffix. In `on_job_failed` it names the job that has failed."""
         self._attempt = attempt or Attempt(session)
 
     def set_result(self, value: object) -> None:
-        """Sets what those who wait for the job get once it has ended. It stays until the job is started again."""
+        """Sets what those who wait for the job get once it has ended. It stays until the job is started again.
+
+        It is a buffered write, so it is not awaited. What the job's handler returns is ignored.
+        """
         self._attempt.require_workflows()
         self._session.write("PUT", "/result", self._attempt.encode(self.name, type(value), value))
 
@@ -121,7 +127,10 @@ class Job(BaseJob[V], Entity[V]):
         return _complete(self._attempt.step(name, action, model, retry_policy(retries)))
 
     def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T:
-        """A step that calls `change(value)` with the entity's value. Other branches of the job wait for it."""
+        """A step that calls `change(value)` with the entity's value, and stores its result.
+
+        Its changes take effect exactly once. Other branches of the job wait for it.
+        """
         result: T = _complete(self._attempt.step(name, lambda _: change(self.get()), model, is_update=True))
         return result
 
@@ -162,11 +171,16 @@ class Job(BaseJob[V], Entity[V]):
 
         A step that fails first raises its exception. Signals and events that lose stay for a later wait. Steps that lose are cancelled
         if they are tasks.
+
+        To give the values models, pass `{name: Model}` as `signals` or `events`, and `{name: (action, Model)}` as `steps`.
         """
         return _complete(self._race(name, signals, events, steps or {}, timeout))
 
     def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
-        """A step that waits for another job of any entity, as `Kind.job_result` does. Several can run at once."""
+        """A step that waits for another job of any entity, and returns its result or raises `JobFailed`.
+
+        The result is that of `Kind.job_result`. Several such steps can run at once.
+        """
         return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
 
@@ -184,7 +198,10 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     @overload
     async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
     async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
-        """See `Job.step`."""
+        """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
+
+        `Job.step` has the details.
+        """
         return await self._attempt.step(name, action, model, retry_policy(retries) if retries else None)
 
     @overload
@@ -192,7 +209,10 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     @overload
     async def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T: ...
     async def update_once(self, name: str, change: Callable[[V], Any], model: Any = Any) -> Any:
-        """See `Job.update_once`."""
+        """A step that calls `change(value)` with the entity's value, and stores its result.
+
+        `Job.update_once` has the details.
+        """
 
         async def action(_: str) -> Any:
             result = change(await self.get())
@@ -209,7 +229,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         return await self._session.arun(self._result(step, model))
 
     async def begun(self, step: str) -> str | None:
-        """See `Job.begun`."""
+        """The id of a step whose action may have run, with or without a result. None if it has never begun. Compensate by this id."""
         return await self._session.arun(self._begun(step))
 
     @overload
@@ -217,7 +237,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     @overload
     async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
     async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
-        """See `Job.wait_for`."""
+        """The signal of this name, or None if `timeout` has passed first. It counts from the first attempt that gets here."""
         return await self._wait("waits", name, model, timeout)
 
     @overload
@@ -225,7 +245,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     @overload
     async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
     async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
-        """See `Job.next_event`."""
+        """The next event of this name, or None if `timeout` has passed first. Call it in a loop."""
         return await self._wait("events", name, model, timeout)
 
     async def sleep(self, name: str, duration: Duration) -> None:
@@ -233,11 +253,17 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         await self._wait("sleeps", name, None, duration)
 
     async def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
-        """See `Job.race`."""
+        """The first of these signals, events and steps, or None after `timeout`. Later attempts get the same.
+
+        `Job.race` has the details.
+        """
         return await self._race(name, signals, events, steps or {}, timeout)
 
     async def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
-        """See `Job.wait_for_job`."""
+        """A step that waits for another job of any entity, and returns its result or raises `JobFailed`.
+
+        `Job.wait_for_job` has the details.
+        """
         return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
 
     async def commit(self) -> None:

@@ -55,7 +55,11 @@ class Kind(Generic[V_co]):
             raise ValueError(f"the kind {name} needs a model other than bytes to have versions")
         if key is not None and not callable(key):
             raise TypeError(f"the `key` of the kind {name} must be a function, such as int")
-        self.name, self.model, self._convert_key = name, model, key
+        self.name = name
+        """The name under which its entities are stored."""
+        self.model = model
+        """The type of their values, if the kind has one."""
+        self._convert_key = key
         self._schema = Schema(f"the value of this {name}", version, migrate)
         # By `timer`, `job`, `message`, `rejection` or `failure`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
@@ -143,7 +147,7 @@ class Kind(Generic[V_co]):
         return await _wire.arun(self._job_result(key, job, model, timeout))
 
     def job_result_sync(self, key: Key, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
-        """`job_result` for threads."""
+        """Blocks the thread until a job has ended, and returns its result. See `job_result`."""
         _wire.check_may_block()
         return _wire.run(self._job_result(key, job, model, timeout))
 
@@ -178,7 +182,7 @@ class Kind(Generic[V_co]):
     @overload
     def keys_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
     def keys_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
-        """`keys` for threads."""
+        """Blocks the thread for one page of the keys. See `keys`."""
         _wire.check_may_block()
         return _wire.run(read_page(self, None, states, conditions))
 
@@ -204,6 +208,8 @@ class Kind(Generic[V_co]):
         """Decorates a view function of Flask, Django or Starlette whose key is this parameter of the path. The entity becomes its first argument.
 
         It declares the route to the proxy, with `state` and `deadline`. If the path converts the key, any spelling but `str(key)` gets 404.
+
+        In Flask, put `@carts.view("id")` below `@app.post`, on `def add(cart, id)`. In Django the view is `def add(cart, request, id)`.
         """
         from ._views import with_entity
 
@@ -231,7 +237,7 @@ class Kind(Generic[V_co]):
     @overload
     def call_sync(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any: ...
     def call_sync(self, key: Key, message: object, reply: Any = None, *, idempotency_key: str | None = None) -> Any:
-        """`call` for threads."""
+        """Calls an entity, and blocks the thread until its reply. See `call`."""
         _wire.check_may_block()
         return _wire.run(self._call(None, key, message, reply, idempotency_key))
 

@@ -40,7 +40,11 @@ class Call(Generic[R]):
 
 
 def message(name: str | None = None, *, version: int = 1, migrate: Migrate | None = None) -> Callable[[C], C]:
-    """Sets the name and version under which a class is sent. By default they are the name of the class, and 1."""
+    """Sets the name and version under which a class is sent. By default they are the name of the class, and 1.
+
+    Decorate the class: `@message("sold-out", version=2, migrate=from_v1)`. `migrate(version, data)` takes the JSON of an earlier version, and
+    returns that of the current one. During a rollout, a message that is too new for its handler waits.
+    """
 
     def register(model: C) -> C:
         _schemas[model] = Schema(name or model.__name__, version, migrate)

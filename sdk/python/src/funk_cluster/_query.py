@@ -46,8 +46,11 @@ class Found(Generic[T]):
     """An entry of a page, with the encoded term by which it was found. It has a value if the query has asked for `states`."""
 
     key: str
+    """The entity's key."""
     term: bytes
+    """The encoded term that has matched."""
     value: T
+    """The entity's durable value, if the query has `states`."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,9 @@ class Page(Generic[T]):
     """Entries by term, and then by key. `next` is the `cursor` of the next page. Continue until it is None, also after a short page."""
 
     entries: list[Found[T]]
+    """The matches."""
     next: str | None
+    """The `cursor` of the next page, or None on the last."""
 
     def keys(self) -> list[str]:
         """The keys of the entries, in order."""
@@ -71,7 +76,13 @@ class Index:
             raise ValueError(f"the name of an index has at most {MAX_NAME_BYTES} characters, unlike {name!r}")
         if not 1 <= version <= MAX_VERSION:
             raise ValueError(f"the version of the index {name} must be from 1 to {MAX_VERSION}")
-        self.kind, self.name, self.version, self._derive = kind, name, version, derive
+        self.kind = kind
+        """The kind whose entities it finds."""
+        self.name = name
+        """The name under which it is stored."""
+        self.version = version
+        """The version of the function that derives its terms."""
+        self._derive = derive
 
     def __repr__(self) -> str:
         return f"{self.kind}.index({self.name!r})"
@@ -84,6 +95,14 @@ class Index:
         """One page of what is durable, on any node and without a lock. With the kind's model as `states` it has the values too.
 
         Raises `QueryError`. Code without an entity, such as a route without a key, needs FUNK_STATE_URL_FILE.
+
+        All conditions must hold:
+
+        - `equal`: only this `Term`. None is an error.
+        - `prefix`: texts that start with this text, or tuples that start with these items. None is an error.
+        - `from_` and `through` are inclusive bounds, and `after` and `before` exclusive ones. None leaves a bound open.
+
+        `reverse` begins with the highest term. `limit` is the size of the page, 100 by default. `cursor` is the `next` of the page before.
         """
         return await _wire.arun(read_page(self.kind, self, states, conditions))
 
@@ -92,7 +111,7 @@ class Index:
     @overload
     def find_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]: ...
     def find_sync(self, *, states: Any = None, **conditions: Unpack[Conditions]) -> Page[Any]:
-        """`find` for threads."""
+        """Blocks the thread for one page of matches. See `find`."""
         _wire.check_may_block()
         return _wire.run(read_page(self.kind, self, states, conditions))
 
@@ -101,7 +120,7 @@ class Index:
         return int((await _wire.arun(_find(self.kind, self, {"count": up_to}, conditions)))["count"])
 
     def count_sync(self, *, up_to: int = 10_000, **conditions: Unpack[Conditions]) -> int:
-        """`count` for threads."""
+        """Blocks the thread to count the matches. See `count`."""
         _wire.check_may_block()
         return int(_wire.run(_find(self.kind, self, {"count": up_to}, conditions))["count"])
 

@@ -17,12 +17,16 @@ TRANSIENT_STATUSES = (408, 425, 429)
 
 @dataclass(frozen=True)
 class Rejection:
-    """The `kind` and `key` of the entity that has rejected a message, and the `status` and `reason` that its handler has raised."""
+    """Which entity has rejected a message, and why. A handler of `Kind.on_rejected` gets it."""
 
     kind: str
+    """The name of the receiver's kind."""
     key: str
+    """The receiver's key."""
     status: int
+    """The status that its handler has raised."""
     reason: str
+    """The text of that error."""
 
 
 class Rejected(FunkError):

@@ -8,6 +8,10 @@ from typing import TypeAlias
 from uuid import UUID
 
 Term: TypeAlias = str | bytes | int | float | Enum | date | timedelta | UUID | tuple["Term", ...]
+"""What an index finds entities by: `str`, `bytes`, `bool`, `int`, `float`, `timedelta`, a `datetime` with a time zone, or a tuple of terms.
+
+An `Enum` stands for its value, and a `date` or `UUID` for its text.
+"""
 
 EPOCH, MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 SIGN, ALL_BITS = 1 << 63, (1 << 64) - 1

@@ -62,7 +62,7 @@ async def check_cron(expression: str, zone: str = "UTC") -> None:
 
 
 def check_cron_sync(expression: str, zone: str = "UTC") -> None:
-    """`check_cron` for threads."""
+    """Raises `ValueError` unless a timer can repeat by this expression, as `check_cron` does. It blocks the thread."""
     _wire.check_may_block()
     _wire.run(_check_cron(expression, zone))
 

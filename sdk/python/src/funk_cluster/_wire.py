@@ -61,12 +61,16 @@ class FunkError(Exception):
     """
 
     is_handled = False
+    """Whether the handler of a call has raised it, so that the call has changed nothing."""
     is_json = False
+    """Whether `message` is JSON, which `detail` decodes."""
 
     def __init__(self, status: int, message: str, *, is_handled: bool = False, is_json: bool = False) -> None:
         super().__init__(status, message)
         self.status = status
+        """The HTTP status."""
         self.message = message
+        """The reason, as text."""
         self.is_handled = is_handled
         self.is_json = is_json
 

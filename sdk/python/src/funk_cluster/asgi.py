@@ -34,10 +34,15 @@ def sync_entity(scope: Mapping[str, Any], kind: Kind[V] | None = None, key: obje
 
 
 class FunkMiddleware:
-    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware."""
+    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware.
+
+    For Starlette or Django: `app = FunkMiddleware(app, kinds)`. `funk_cluster.Kind.view` then gives a view its entity.
+    """
 
     def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]], kinds: Iterable[Kind] = ()) -> None:
-        self.app, self._kinds = app, by_name(kinds)
+        self.app = app
+        """The application that it wraps."""
+        self._kinds = by_name(kinds)
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         # A mounted application may have this middleware too.

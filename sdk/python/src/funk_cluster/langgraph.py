@@ -106,11 +106,22 @@ def _kept(records: dict[tuple[str, str], Any], rows: dict[str, bytes], keep: int
 class FunkSaver(BaseCheckpointSaver[str]):
     """Keeps the threads of a graph in an entity: `builder.compile(checkpointer=FunkSaver(entity))`.
 
-    Each of its operations commits the entity, so a job keeps its progress and holds no lock while a model runs. With `atomic` it never
-    commits: the whole run belongs to the request's transaction, and takes effect once. On a snapshot it only reads.
+    - **A long run in a job:** `FunkSaver(entity)`. Each operation commits the entity, with your own changes so far. So the job keeps its
+      progress, and holds no lock while a model runs. A checkpoint may span many commits, and appears whole or not at all. If a repeated job
+      finds its input in the state, invoke the graph with `None` to resume. A run fails with 409 if another has written to its thread meanwhile.
+    - **A short turn in a request:** `FunkSaver(entity, atomic=True)`. The run belongs to the request's transaction, so turns run one at a time
+      and take effect once. Each must end within `--deadline` and `--lock-timeout`, and add less than 1 MB.
+    - **A short turn in a stream or a WebSocket:** `async with FunkSaver(entity, atomic=True) as saver`. The end of the block commits, so send
+      `[DONE]` after it. Without the block such a turn fails, because its client could leave before the commit.
+    - **Showing a thread:** `FunkSaver(entity.snapshot)` reads without the lock.
 
-    As a context manager it commits at the end of the block, which an atomic run in a stream or a WebSocket needs. With `keep`, each run
-    first deletes all but so many checkpoints of its thread. A run fails with 409 if another one has written to its thread meanwhile.
+    A thread keeps all its checkpoints unless you call `prune`, or set `keep`. With `keep=N`, each new turn first deletes all but the last N,
+    and those of finished subgraphs. Both keep the ancestors from which a `DeltaChannel` is rebuilt.
+
+    Large values are stored as chunks of 16 KiB, which their versions share. An entity holds up to 126 threads.
+
+    The saver passes the required tests of `langgraph-checkpoint-conformance` 0.0.2, and those for `prune`. It lacks the optional
+    `copy_thread`, `delete_for_runs` and transcripts.
     """
 
     def __init__(

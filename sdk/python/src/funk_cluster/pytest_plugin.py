@@ -15,7 +15,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def funk(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """A new cluster as the marker `funk` describes it, or under `funk dev --test` the one that is running."""
+    """A new cluster as the marker `funk` describes it, or under `funk dev --test` the one that is running.
+
+    `@pytest.mark.funk(arguments, nodes=1, cwd=None, env=None)` gives each test a cluster with empty state. It takes the parameters of
+    `funk_cluster.testing.start`. FastAPI's `TestClient` is no substitute: it bypasses the proxy, so it has no state.
+    """
     if "FUNK_CONSOLE" in os.environ and "FUNK_URL" in os.environ:
         with Cluster(os.environ["FUNK_URL"], os.environ["FUNK_CONSOLE"]) as cluster:
             yield cluster

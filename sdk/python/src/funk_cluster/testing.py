@@ -51,7 +51,10 @@ class Cluster(Client):
 
     def __init__(self, url: str, console: str) -> None:
         super().__init__(url)
-        self.url, self.console = url, console
+        self.url = url
+        """The address in front of all nodes."""
+        self.console = console
+        """The address of the console."""
 
     def kill(self, node: str = "all") -> None:
         """Kills a node and its program, as a crash would."""
@@ -82,7 +85,10 @@ class Cluster(Client):
         return bool(status["chaos"] and status["rounds"] < rounds)
 
     def fire_timer(self, kind: Kind | str, key: Key, name: str) -> None:
-        """Makes a timer due, and returns once its handler has run. Raises `FunkError` with 404 if it is not set."""
+        """Makes a timer due, and returns once its handler has run. Raises `FunkError` with 404 if it is not set.
+
+        A repeating timer then no longer repeats.
+        """
         entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
         timer, rollback = named("timers", name), operation("POST", "/rollback")
         if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
@@ -135,7 +141,10 @@ class Cluster(Client):
 def start(
     arguments: str | Sequence[str], *, nodes: int = 1, cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None
 ) -> Iterator[Cluster]:
-    """Runs `funk dev ARGUMENTS` on free ports and temporary data: `start("-- uvicorn app:app --port {port}")`."""
+    """Runs `funk dev ARGUMENTS` on free ports and temporary data: `start("-- uvicorn app:app --port {port}")`.
+
+    Use it in a `with` block, as for a fixture with a wider scope than `funk`.
+    """
     with ExitStack() as cleanup:
         data = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="funk-"))
         command = [program(), "dev", "--json", "--nodes", str(nodes), "--http", "127.0.0.1:0", "--data-dir", data]

@@ -24,10 +24,16 @@ def entity(environ: Mapping[str, Any], kind: Kind[V] | None = None, key: object 
 
 
 class FunkMiddleware:
-    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware."""
+    """Sends the changes of a request's entity with its response, and runs the handlers of `kinds`. Put it around all other middleware.
+
+    - Flask: `app.wsgi_app = FunkMiddleware(app.wsgi_app, kinds)`
+    - Django: `application = FunkMiddleware(get_wsgi_application(), kinds)`
+    """
 
     def __init__(self, app: WSGIApplication, kinds: Iterable[Kind] = ()) -> None:
-        self.app, self._kinds = app, by_name(kinds)
+        self.app = app
+        """The application that it wraps."""
+        self._kinds = by_name(kinds)
         if self._kinds:
             # Only the main thread can do that.
             Shutdown.watch()
