@@ -3,6 +3,7 @@
 
 mod aimed_faults;
 mod handlers;
+mod manual;
 mod overload;
 mod panics;
 mod planted_bugs;

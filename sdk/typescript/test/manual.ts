@@ -1,0 +1,90 @@
+// The examples of the manual, with what they need to compile. `.ci/excerpts` compares them with the pages.
+import type { EventEmitter } from 'node:events';
+import type { IncomingMessage } from 'node:http';
+import { serve } from '@hono/node-server';
+import type { Express, Request, Response } from 'express';
+import type { FastifyInstance, FastifyRequest } from 'fastify';
+import { attach, attachFetch, FunkError, Kind, message, type Entity } from 'funk-cluster';
+import type { Context, Hono } from 'hono';
+
+type Cart = { items: string[] };
+type Order = { status: string };
+
+interface Warehouse {
+  reserve(id: string): Promise<number>;
+  ship(id: string, hold: number): Promise<void>;
+  release(id: string, hold: number): Promise<void>;
+}
+
+const orders = new Kind<Order>('order');
+const stock = new Kind<number>('stock');
+const rooms = new Kind('room');
+const carts = new Kind<Cart>('cart');
+const showCart = async (cart: Entity<Cart>) => globalThis.Response.json(await cart.get());
+
+// Next.js, with new Kind<Cart>('cart', { routes: ['/carts/{key}'] })
+export const GET = carts.fetchHandler('user', showCart);
+export const POST = attachFetch([carts]);
+
+export function frameworks(app: Express, fastify: FastifyInstance, hono: Hono, port: number) {
+  // Express and Fastify
+  app.get('/carts/:user', carts.nodeHandler('user', async (cart, request: Request, response: Response) => response.json(await cart.get())));
+  fastify.get('/carts/:user', carts.fastifyHandler('user', (cart) => cart.get()));
+  attach(app.listen(port, '127.0.0.1'), [carts]);
+
+  // Hono
+  hono.get('/carts/:user', carts.honoHandler('user', async (cart, c: Context) => c.json(await cart.get())));
+  serve({ port, hostname: '127.0.0.1', fetch: attachFetch([carts], hono) });
+}
+
+export function versions() {
+  const accounts = new Kind<{ cents: number }>('account', {
+    version: 2,
+    migrate: (version, old: { balance: number }) => ({ cents: old.balance }),
+  });
+  return accounts;
+}
+
+export async function callsAndMessages(order: Entity<Order>) {
+  const Reserve = message<number, number>('Reserve');
+  stock.on(Reserve, (item, count) => item.update((left = 0) => {
+    if (left < count) throw new FunkError(409, 'sold out');
+    return left - count;
+  }));
+  orders.timer('unpaid', (order) => order.delete());
+  orders.onRejected(Reserve, async (order) => order.update((old) => ({ ...old, status: 'sold out' })));
+  order.send(stock, 'tea', Reserve(2));
+  order.setTimer('unpaid', { after: 900 });
+  const left = await order.call(stock, 'tea', Reserve(2));
+  return left;
+}
+
+export async function steps(warehouse: Warehouse, order: Entity<Order>, paid: boolean) {
+  orders.job('fulfil', async (job) => {
+    const hold = await job.step('reserve', warehouse.reserve);
+    if (await job.waitFor('payment', { after: 3600 })) await job.step('ship', (id) => warehouse.ship(id, hold));
+    else await job.step('release', (id) => warehouse.release(id, hold));
+  });
+  order.startJob('fulfil');
+  await order.signalJob('fulfil', 'payment', paid);
+}
+
+export async function queries() {
+  const byStatus = orders.index('status', (order) => [order.status]);
+  const unpaid = await byStatus.find({ equal: 'unpaid', limit: 50 });
+  const european = await rooms.keys.find({ prefix: 'eu-' });
+  return [unpaid, european];
+}
+
+export function subscriptions(fastify: FastifyInstance) {
+  fastify.post('/rooms/:name/posts', rooms.fastifyHandler('name', (room, request: FastifyRequest) => room.log('posts').append(request.body)));
+  fastify.get('/rooms/:name/events', rooms.fastifyHandler('name', (room) => room.follow('posts', { last: 50 })));
+}
+
+export function sockets(socket: EventEmitter & { close(code: number): void }, request: IncomingMessage, name: string, user: string) {
+  const { key, epoch } = rooms.ownership(request.headers, name);
+  socket.on('message', (data) => rooms.transaction(key, async (room) => {
+    if (!(await room.map('members').get(user))) throw new FunkError(403, 'not a member');
+    room.log('posts').append({ user, text: String(data) });
+  }, { epoch }).catch(() => socket.close(1011)));
+}
