@@ -24,6 +24,19 @@ provide() {
     fi
 }
 
+# provide_from_conda PROGRAM HOMEPAGE [PACKAGE]: for tools of which Debian has no package.
+provide_from_conda() {
+    local tools=$CARGO_TARGET_DIR/$1
+    PATH=$PATH:$tools/bin
+    if ! command -v "$1" >/dev/null && command -v micromamba >/dev/null; then
+        micromamba create --yes --quiet --prefix "$tools" --channel conda-forge "${3:-$1}"
+    fi
+    if ! command -v "$1" >/dev/null; then
+        echo "$1 is missing: install it from $2" >&2
+        return 1
+    fi
+}
+
 # Installs PostgreSQL where that is possible. The tests start servers of their own.
 provide_postgresql() {
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || command -v initdb >/dev/null || install_package postgresql

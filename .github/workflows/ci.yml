@@ -39,6 +39,11 @@ jobs:
         with:
           node-version: 20
 
+      # It installs mdBook, of which Debian has no package.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+
       - name: Prepare
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -37,7 +37,6 @@ type Rows = { length: number; rows: (Body & { item: string })[] };
 type Entries = { first: number; next: number; entries: (Body & { index: number; id: string })[] };
 
 class Collection<T, Page> {
-  /** @hidden */
   constructor(
     protected readonly session: Session,
     protected readonly path: string,

@@ -183,7 +183,7 @@ export class Kind<T = unknown> {
    * Waits for the end of a job, and returns what it has given to `setResult`. Commit the transaction that starts it first.
    *
    * Returns `undefined` if the job has set no result, was cancelled, or was never started. Rejects with `JobFailed`, or with a
-   * `TimeoutError` after `timeout` seconds.
+   * `TimeoutError` after `timeout` seconds, 20 by default.
    */
   async jobResult<R>(key: Key, job: string, { timeout = 20, codec = json }: { timeout?: number; codec?: Codec<R> } = {}): Promise<R | undefined> {
     const stored = await awaitResult(running.getStore(), this.name, this.definition.checkKey(key), job, timeout);

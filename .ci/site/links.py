@@ -1,0 +1,49 @@
+"""Prints each link of the built site whose file or anchor is missing.
+
+.ci/links checks the Markdown as GitHub shows it, but mdBook makes its own anchors. Rustdoc checks the links on its own pages.
+
+Usage: links.py FOLDER
+"""
+
+import functools
+import html
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+INLINE_SCRIPT = re.compile(r"<script>.*?</script>", re.DOTALL)
+LINK = re.compile(r'<(?:a|img|link|script)\b[^<>]*?\s(?:href|src)="([^"]*)"')
+ANCHOR = re.compile(r'\sid="([^"]*)"')
+
+
+@functools.cache
+def anchors(page: Path) -> set[str]:
+    return {html.unescape(anchor) for anchor in ANCHOR.findall(page.read_text(encoding="utf-8"))}
+
+
+def broken_links(site: Path, page: Path) -> Iterator[str]:
+    for link in sorted(set(LINK.findall(INLINE_SCRIPT.sub("", page.read_text(encoding="utf-8"))))):
+        url = urlsplit(html.unescape(link))
+        if url.scheme:
+            continue
+        target = Path(os.path.normpath(page.parent / unquote(url.path))) if url.path else page
+        if not target.is_relative_to(site) or not target.is_file():
+            yield f"{link}: the site has no such file"
+        elif url.fragment and unquote(url.fragment) not in anchors(target):
+            yield f"{link}: the page has no such anchor"
+
+
+def main(site: Path) -> int:
+    pages = [page for page in sorted(site.rglob("*.html")) if not page.is_relative_to(site / "api/rust")]
+    problems = [f"{page.relative_to(site)}: {problem}" for page in pages for problem in broken_links(site, page)]
+    for problem in problems:
+        print(problem, file=sys.stderr)
+    print(f"{site}: {len(pages)} pages, {len(problems)} broken links")
+    return 1 if problems or not pages else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]).resolve()))
