@@ -30,6 +30,9 @@ pub(super) struct ChangesArgs {
     /// Print each as a line of JSON, with its position
     #[arg(long)]
     json: bool,
+    /// Also print the position when it advances without a change, so that the position you store is not trimmed
+    #[arg(long, requires = "json")]
+    bookmarks: bool,
     #[command(flatten)]
     pub(super) connection: Connection,
 }
@@ -115,6 +118,7 @@ impl ChangesArgs {
             reader = reader.key(key.clone());
         }
         let line = if self.json { Change::to_json } else { describe };
+        let mut printed = None;
         loop {
             let page = tokio::select! {
                 page = reader.next_page() => page,
@@ -122,7 +126,13 @@ impl ChangesArgs {
             };
             match page {
                 Ok(page) => {
-                    if !crate::write_on(page.changes.iter().map(line))?
+                    let last = page.changes.last().map(|change| &change.position);
+                    let has_advanced = last.or(printed.as_ref()) != Some(&page.position);
+                    let bookmark = (self.bookmarks && has_advanced).then(|| {
+                        format!(r#"{{"type":"bookmark","position":"{}"}}"#, page.position)
+                    });
+                    printed = Some(page.position);
+                    if !crate::write_on(page.changes.iter().map(line).chain(bookmark))?
                         || (page.is_current && !self.follow)
                     {
                         return Ok(0);

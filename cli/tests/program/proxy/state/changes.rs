@@ -51,6 +51,11 @@ fn changes_are_printed_followed_and_continued_until_a_trim() {
     }
     run(&["changes", "--from", &position[..position.len() - 1]]).fails(2, &["expected oldest"]);
     run(&["feed", "--forget", "nobody"]).fails(1, &["no such reader"]);
+    proxy.store("bob", "filtered out");
+    let of_ann = run(&["changes", "--key", "ann", "--json", "--bookmarks"]).json();
+    assert!(of_ann.len() == 3 && of_ann[2]["type"] == "bookmark");
     run(&["feed", "--trim"]).succeeds();
+    let bookmark = of_ann[2]["position"].as_str().unwrap();
+    assert_eq!(run(&["changes", "--from", bookmark]).succeeds(), "");
     run(&["changes", "--from", position]).fails(1, &["trimmed", "--from state"]);
 }
