@@ -6,11 +6,13 @@ use std::io::{self, Cursor};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use funk_state::Index;
 use funk_state::archive::{Archive, ArchiveError, Bucket, Cause, Compression, Event, Options};
 use funk_state::backup::IfNotEmpty;
 use futures_util::future::join;
 use serde_json::{Value, json};
 
+use super::steps::{EFFECTS, HOUR, effects, outside, program, with_handlers};
 use super::*;
 use crate::counter::{ms, sleep};
 
@@ -430,6 +432,105 @@ fn a7_a_suspended_copy_with_other_shards_delivers_nothing_until_it_resumes() {
         assert_eq!(copy.await_posts("b", 1).await, [7]);
         once(&copy).await.unwrap();
         assert_eq!(copy.peek("c").await.0, 1);
+    });
+}
+
+const VALUE: Index = Index::new("room", "value");
+
+fn with_timers_and_an_index() -> EntitiesBuilder {
+    let kind = with_handlers(kind()).index(VALUE, |room| [room.value as i64]);
+    Entities::builder()
+        .kind(kind.on_timer(async |_: Entity<Room>, name: String| outside(name, ()).await))
+}
+
+#[test]
+fn a7_timers_jobs_and_indexes_continue_from_the_restored_time() {
+    simulate(async {
+        Environment::current().set_wall(1_000_000 * 1_000_000_000);
+        program(async |job| {
+            job.step("reserve", async |_| outside("reserve", ()).await)
+                .await?;
+            job.sleep("pause", ms(10_000)).await?;
+            job.step("ship", async |_| outside("ship", ()).await)
+                .await?;
+            outside(job.wait_for::<u64>("tip", HOUR).await?.unwrap(), ()).await
+        });
+        let world = World::with(|| with_timers_and_an_index().feed(16 << 20)).await;
+        let set_timer = |key: &'static str, delay_ms: u64| {
+            world.change(key, move |mut room| async move {
+                room.value = 1;
+                room.set_timer(key, ms(delay_ms));
+            })
+        };
+        set_timer("in-base", 10_000).await;
+        set_timer("deleted", 10_000).await;
+        set_timer("fired", 3_000).await;
+        let bucket = Memory::default();
+        let archiver = bucket.start(&world).await;
+        set_timer("in-segment", 10_000).await;
+        world
+            .change("deleted", async |mut room| room.delete())
+            .await;
+        world.order().await;
+        world.await_wait("pause").await;
+        effects(2).await;
+        let time_ms = world.increment("fired").await;
+        world.increment("in-base").await;
+        set_timer("later", 100).await;
+        assert!(world.signal("tip", 1).await);
+        effects(7).await;
+        bucket.catch_up().await;
+        archiver.abort();
+
+        for (is_suspended, is_log, shards) in [
+            (false, false, World::SHARDS),
+            (true, true, 11),
+            (true, false, 4),
+        ] {
+            EFFECTS.take();
+            let (mut copy, store) = (world.beside(), SimulatedStore::default());
+            copy.entities = Box::new(move |_| match is_log {
+                true => Some(with_timers_and_an_index()),
+                false => Some(with_timers_and_an_index().store(store.clone())),
+            });
+            copy.describe = Box::new(move |_, builder| builder.shards(shards));
+            copy.start_all().await;
+            let file = bucket.backup(time_ms).await;
+            let check_index = async || {
+                let page = copy
+                    .client
+                    .find(VALUE)
+                    .equal(1)
+                    .wait(TIMEOUT)
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    Vec::from_iter(page.keys().map(|key| str::from_utf8(key).unwrap())),
+                    ["in-base", "in-segment"]
+                );
+            };
+            if is_suspended {
+                let restored =
+                    copy.client
+                        .restore_suspended(Cursor::new(file), IfNotEmpty::Fail, drop);
+                restored.await.unwrap();
+                sleep(3_000).await;
+                assert!(effects(0).await.is_empty());
+                check_index().await;
+                copy.client.resume().await.unwrap();
+            } else {
+                copy.restore(&file, IfNotEmpty::Fail).await.unwrap();
+            }
+            check_index().await;
+            copy.await_wait("tip").await;
+            assert!(copy.signal("tip", 2).await);
+            copy.await_no_job().await;
+            sleep(2_000).await;
+            let mut seen = effects(4).await;
+            seen.sort_unstable();
+            assert_eq!(seen, ["2", "in-base", "in-segment", "ship"]);
+            copy.stop_all().await;
+        }
     });
 }
 
