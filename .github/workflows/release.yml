@@ -1,22 +1,35 @@
-# Builds an archive of the program, the npm packages and the wheel for a tag such as v0.1.1, and attaches them to a draft release.
+# For a tag such as v0.1.1: builds and tries the packages of each platform, attaches them to a draft release, and publishes them.
+# Started by hand on a branch, it only builds and tries them. CONTRIBUTING.md says which secrets it needs.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+env:
+  REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
+
+defaults:
+  run:
+    shell: bash
+
 jobs:
   build:
     strategy:
+      fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        include:
+          # The program needs the container's C library or a later one: glibc 2.36.
+          - { runner: ubuntu-24.04, container: "rust:1.95-bookworm" }
+          - { runner: ubuntu-24.04-arm, container: "rust:1.95-bookworm" }
+          - { runner: macos-15, container: "" }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
-    # The program needs this C library or a later one: glibc 2.36.
-    container: rust:1.95-bookworm
+    timeout-minutes: 90
+    container: ${{ matrix.container }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,34 +38,49 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 20
-      - run: apt-get update --quiet && apt-get install --yes --quiet --no-install-recommends python3-venv
+      - if: ${{ runner.os == 'Linux' }}
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update --quiet
+          apt-get install --yes --quiet --no-install-recommends python3-venv
+      - if: ${{ runner.os == 'macOS' }}
+        run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo build --locked --profile dist --package funk-cli --features s3
       - run: target/dist/funk demo --seconds 15
-      - run: .ci/archive "$GITHUB_REF_NAME" target/dist/funk archives
-      - name: Build and try the npm packages
+      - name: Build the archive
         run: |
-          node sdk/typescript/pack.mjs target/dist/funk archives
+          tag=$GITHUB_REF_NAME
+          [ "$GITHUB_REF_TYPE" = tag ] || tag=v$(target/dist/funk --version | awk 'NR == 1 { print $2 }')
+          .ci/archive "$tag" target/dist/funk archives
+      - run: .ci/release/sdks target/dist/funk "$REPOSITORY_URL" archives
+      - name: Follow the quick starts
+        if: ${{ runner.os == 'Linux' }}
+        run: |
           PACKAGES=archives .ci/sdk-typescript target/dist/funk quickstart
-      - name: Build and try the wheel
-        run: |
-          python3 -m venv target/wheel
-          FUNK_PROGRAM=$PWD/target/dist/funk target/wheel/bin/pip wheel --no-deps --wheel-dir archives ./sdk/python
-          target/wheel/bin/pip install archives/*.whl
-          test "$(target/wheel/bin/funk --version)" = "$(target/dist/funk --version)"
-          target/wheel/bin/python -c 'import funk_cluster'
           .ci/sdk-python target/dist/funk quickstart
-      - name: Keep one copy of the package that all platforms share
+      - name: Keep one copy of the packages that all platforms share
         if: ${{ matrix.runner != 'ubuntu-24.04' }}
-        run: rm "archives/funk-cluster-${GITHUB_REF_NAME#v}.tgz"
+        run: rm archives/funk-cluster-[0-9]*.tgz archives/*-any.whl
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
           path: archives
           if-no-files-found: error
 
+  try-crates:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: .ci/outside "$(mktemp -d)" registry
+
   # A job of its own, so that no dependency's build script runs with the right to write.
   draft:
-    needs: build
+    if: ${{ github.ref_type == 'tag' }}
+    needs: [build, try-crates]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -65,3 +93,58 @@ jobs:
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
+
+  publish-crates:
+    needs: draft
+    runs-on: ubuntu-24.04
+    # The first release waits for the limit on new crates.
+    timeout-minutes: 120
+    environment: release
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: .ci/release/stage.py "$RUNNER_TEMP/staged" "$REPOSITORY_URL"
+      - run: .ci/release/publish.py crates "$RUNNER_TEMP/staged" crates-io
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+
+  publish-wheels:
+    needs: draft
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: release
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - run: mkdir dist && mv ./*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          skip-existing: true
+
+  publish-npm:
+    needs: draft
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: release
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+          path: archives
+      - run: |
+          registry=$(npm config get registry)
+          npm config set "${registry#https:}:_authToken" "$NPM_TOKEN"
+          .ci/release/publish.py npm archives "$registry"
+        env:
+          NPM_TOKEN: ${{ secrets.NPM_TOKEN }}

@@ -1,6 +1,7 @@
 // Builds the two npm packages: the SDK, and the program for this machine's platform.
 //
 // Neither depends on the other. npm would look such a dependency up in the registry, where anyone could own these names.
+// .ci/release/publish.py adds the dependencies once it has published the programs.
 import { execFileSync } from 'node:child_process';
 import { chmodSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
@@ -28,6 +29,7 @@ function pack(manifest, addFiles) {
   try {
     writeFileSync(join(stage, 'package.json'), JSON.stringify(manifest, null, 2));
     for (const licence of ['LICENSE-APACHE', 'LICENSE-MIT']) cpSync(join('../..', licence), join(stage, licence));
+    cpSync('README.md', join(stage, 'README.md'));
     addFiles(stage);
     npm('pack', stage, '--pack-destination', folder);
   } finally {
@@ -50,7 +52,7 @@ function libc() {
 
 const { platform, arch } = process;
 const native = { name: `${sdk.name}-${platform}-${arch}`, version, description: `The program funk for ${platform} on ${arch}`, license: sdk.license };
-pack({ ...native, os: [platform], cpu: [arch], libc: libc(), preferUnplugged: true }, (stage) => {
+pack({ ...native, repository: sdk.repository, os: [platform], cpu: [arch], libc: libc(), preferUnplugged: true }, (stage) => {
   cpSync(program, join(stage, 'funk'), { dereference: true });
   chmodSync(join(stage, 'funk'), 0o755);
 });

@@ -1,7 +1,7 @@
 // CommonJS in both builds, because `import.meta` and `require` each exist in only one of them.
 const PACKAGE = `funk-cluster-${process.platform}-${process.arch}`;
 
-const INSTALL_HINT = `install the file ${PACKAGE}-VERSION.tgz, or set FUNK_PROGRAM to the path of the program`;
+const INSTALL_HINT = `install ${PACKAGE} from where you got funk-cluster, or set FUNK_PROGRAM to the path of the program`;
 
 /** The path of `funk`: from `FUNK_PROGRAM`, or else in the package for this platform. */
 function findProgram(): string | undefined {

@@ -1,0 +1,81 @@
+#!/usr/bin/env python3
+"""Copies the tracked files to a new folder, and changes what must differ in published packages.
+
+The name `funk` on crates.io is another project's, so the core becomes `funk-core`. It keeps its name in the repository, because
+manifests that take it by path or git URL use that.
+"""
+
+import argparse
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def replace(path: Path, old: str, new: str) -> None:
+    text = path.read_text()
+    if old not in text:
+        sys.exit(f"{path} no longer has {old!r}: update {__file__}")
+    path.write_text(text.replace(old, new))
+
+
+def copy_tracked_files(copy: Path) -> None:
+    for name in subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")[:-1]:
+        if (ROOT / name).exists():
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, copy / name, follow_symlinks=False)
+
+
+def rename_core(copy: Path) -> None:
+    replace(copy / "core/Cargo.toml", '[package]\nname = "funk"', '[lib]\nname = "funk"\n\n[package]\nname = "funk-core"')
+    replace(copy / "Cargo.toml", "\nfunk = { path", '\nfunk = { package = "funk-core", path')
+    replace(copy / "Cargo.toml", "\nfunk = { opt-level", "\nfunk-core = { opt-level")
+    replace(copy / "Cargo.lock", '"funk"', '"funk-core"')
+    # The simulator advises a profile, which names packages.
+    replace(copy / "transport-sim/src/profile.rs", "\nfunk.opt-level", "\nfunk-core.opt-level")
+
+
+def add_metadata(copy: Path, url: str) -> None:
+    for manifest in copy.glob("*/Cargo.toml"):
+        replace(manifest, "[package]\n", f'[package]\nrepository = "{url}"\n')
+    replace(copy / "sdk/python/pyproject.toml", "[project]\n", f'[project]\nurls.Repository = "{url}"\n')
+    replace(copy / "sdk/typescript/package.json", '  "license"', f'  "repository": {{ "type": "git", "url": "git+{url}.git" }},\n  "license"')
+    # docs.rs does not get the workspace's .cargo/config.toml.
+    table, flags = "[package.metadata.docs.rs]\n", '["--cfg", "tokio_unstable"]'
+    replace(copy / "transport-sim/Cargo.toml", table, f"{table}rustc-args = {flags}\nrustdoc-args = {flags}\n")
+
+
+def rewrite_readmes(copy: Path, url: str) -> None:
+    """The repository's README is about a clone. The crates get its introduction and its service."""
+    version = tomllib.loads((copy / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    files = f"{url}/blob/v{version}/"
+    readme = copy / "README.md"
+    text = readme.read_text()
+    introduction = text.split("\n\n")[:2]
+    manifest, program = (re.findall(rf"```{language}\n.*?\n```", text, re.DOTALL)[0] for language in ("toml", "rust"))
+    text = "\n\n".join([*introduction, re.sub(r" +#.*", "", manifest), program, "See [the manual](docs/README.md).\n"])
+    readme.write_text(text.replace("](docs/", f"]({files}docs/"))
+    replace(readme, 'path = "../funk/cluster"', f'version = "{version}"')
+    for sdk in ("python", "typescript"):
+        replace(copy / "sdk" / sdk / "README.md", "](../../", f"]({files}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, help="a new folder outside the repository")
+    parser.add_argument("url", help="the repository's page on GitHub, to which the packages link")
+    arguments = parser.parse_args()
+    if arguments.folder.exists():
+        parser.error(f"{arguments.folder} exists: name a new folder")
+    copy_tracked_files(arguments.folder)
+    rename_core(arguments.folder)
+    add_metadata(arguments.folder, arguments.url)
+    rewrite_readmes(arguments.folder, arguments.url)
+
+
+if __name__ == "__main__":
+    main()
