@@ -243,6 +243,8 @@ funk::declare_mutants! {
     ScanSkipsItsChanges = "scan-skips-its-changes",
     /// A handler's position advances although it has failed (rule H9).
     FailedPageSkipped = "failed-page-skipped",
+    /// Handlers continue from positions that have gone back with the database (rule H10).
+    HandlerMissesRollback = "handler-misses-rollback",
     /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
     ForeignRowsKept = "foreign-rows-kept",
     /// An update omits the rows that change after they were compared (rule D13).

@@ -8,7 +8,7 @@ use std::time::Duration;
 use funk::ShardGuard;
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use super::{Feed, HOME};
 use crate::lock;
@@ -50,6 +50,13 @@ struct HandlerSet<'a> {
     can_cancel: bool,
     /// Once it is set, each handler finishes its page and ends.
     is_ending: watch::Sender<bool>,
+    /// Set after the check for a rollback (rule H10). The node notices a later one itself (rule O3).
+    checked: OnceCell<()>,
+}
+
+/// Any other page only advances the position.
+fn needs_handler(page: &Page) -> bool {
+    !page.changes.is_empty() || page.is_reset || page.gap.is_some()
 }
 
 impl Feed {
@@ -89,6 +96,7 @@ impl Feed {
                 guard,
                 can_cancel: registry.discover_handlers.is_none(),
                 is_ending: watch::Sender::new(false),
+                checked: OnceCell::new(),
             };
             let end = async {
                 let next = tokio::select! {
@@ -184,6 +192,8 @@ impl HandlerSet<'_> {
         let feed = self.feed;
         let page = |start| feed.page(start, &handler.filter, wait, self.guard.epoch());
         feed.timeline().await?;
+        let check = || feed.check_remembered_end();
+        self.checked.get_or_try_init(check).await?;
         loop {
             // A suspended copy of a cluster must not rewrite the real outside store.
             feed.custody.until(|standing| !standing.halts_all()).await;
@@ -199,6 +209,9 @@ impl HandlerSet<'_> {
                 }
                 found => found?,
             };
+            if needs_handler(&found) {
+                feed.remember_end().await?;
+            }
             // The first read may have missed what the former owner has stored. This one follows a barrier.
             if feed.stored_position(&handler.name).await? == stored && !feed.custody.is_suspended()
             {
@@ -234,7 +247,7 @@ impl HandlerSet<'_> {
         page: Page,
     ) -> Result<(), Failure> {
         let position = page.position.clone();
-        if !page.changes.is_empty() || page.is_reset || page.gap.is_some() {
+        if needs_handler(&page) {
             let result = self.call(handler, page).await;
             if !mutated(Mutant::FailedPageSkipped) {
                 result.map_err(Failure::Lasting)?;

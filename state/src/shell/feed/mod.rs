@@ -8,11 +8,13 @@
 //! | [`positions`] | stored positions, and their lag |
 //! | [`upkeep`] | begins timelines, trims, and reports conditions |
 //! | [`handlers`] | runs the program's handlers |
+//! | [`rollbacks`] | notices that a database has lost what they have received |
 
 mod handlers;
 mod pages;
 mod positions;
 mod reads;
+mod rollbacks;
 mod scan;
 mod upkeep;
 

@@ -169,6 +169,12 @@ impl Feed {
         if let Some(gap) = gap_at(point, timeline, self.ask(self.store()?.peek()).await?) {
             return Ok(gap);
         }
+        self.end_timeline(timeline).await?;
+        Ok(Gap::NewTimeline)
+    }
+
+    /// Has no effect if another timeline has followed already.
+    pub(super) async fn end_timeline(&self, timeline: Timeline) -> Result<(), Error> {
         tracing::error!(node = %self.node.name(), "the store lacks changes that a reader of the feed has seen; all readers are told of a gap");
         self.custody
             .amend(|record| {
@@ -181,8 +187,8 @@ impl Feed {
                 }
                 Ok(())
             })
-            .await?;
-        Ok(Gap::NewTimeline)
+            .await
+            .map(drop)
     }
 
     pub(super) async fn rows_after(

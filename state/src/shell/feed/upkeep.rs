@@ -227,6 +227,7 @@ impl Feed {
             self.replace_setting(Some(announced), None).await?;
             tracing::warn!(node = %self.node.name(), "the feed was switched off and deleted, because no node has --feed");
         } else {
+            self.remember_end().await?;
             self.replace_setting(
                 Some(announced),
                 Some(Setting {

@@ -1,4 +1,4 @@
-//! The feed of changes: rules H1 to H9. `postgres/feed.rs` has what only a real database can show.
+//! The feed of changes: rules H1 to H10. `postgres/feed.rs` has what only a real database can show.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -91,6 +91,17 @@ impl World {
             })
             .await;
         }
+    }
+
+    /// Waits until a handler has stored the feed's end as its position.
+    async fn await_handler(&self) {
+        until(async || {
+            let readers = self.client.feed_status().await.unwrap().readers;
+            readers
+                .iter()
+                .any(|reader| !reader.is_scanning && reader.gap.is_none() && reader.lag_bytes == 0)
+        })
+        .await;
     }
 
     fn key_in_shard_0(&self) -> String {
@@ -431,32 +442,18 @@ struct Received {
 }
 
 impl Received {
-    async fn start(retention: usize) -> (World, Self) {
+    async fn start(describe: impl Fn() -> EntitiesBuilder + 'static) -> (World, Self) {
         let received = Self::default();
         let shared = received.clone();
         let mut world = World::new(move |node| {
             let shared = shared.clone();
-            Some(
-                rooms()
-                    .feed(retention)
-                    .on_changes(Handler::new("copy", move |page| {
-                        shared.clone().handle(node, page)
-                    })),
-            )
+            Some(describe().on_changes(Handler::new("copy", move |page| {
+                shared.clone().handle(node, page)
+            })))
         });
         world.start_all().await;
         received.expect(&world, &["reset after None"]).await;
-        until(async || {
-            world
-                .client
-                .feed_status()
-                .await
-                .unwrap()
-                .readers
-                .iter()
-                .any(|reader| !reader.is_scanning)
-        })
-        .await;
+        world.await_handler().await;
         (world, received)
     }
 
@@ -484,7 +481,7 @@ impl Received {
 #[test]
 fn h9_a_handler_continues_after_its_failures_and_on_the_next_node() {
     simulate(async {
-        let (mut world, received) = Received::start(AMPLE).await;
+        let (mut world, received) = Received::start(fed).await;
         world.set_value("a", 1).await;
         received.expect(&world, &["a = 1"]).await;
         received.fails.store(true, Relaxed);
@@ -517,7 +514,7 @@ fn h9_a_handler_continues_after_its_failures_and_on_the_next_node() {
 #[test]
 fn h9_a_handler_that_lags_is_reported_and_begins_again_after_a_gap() {
     simulate(async {
-        let (world, received) = Received::start(100_000).await;
+        let (world, received) = Received::start(|| rooms().feed(100_000)).await;
         received.fails.store(true, Relaxed);
         for (writes, wait_ms, why) in [
             (1, 62_000, "a minute"),
@@ -577,4 +574,46 @@ fn h9_a_slow_page_is_repeated_only_if_its_handler_can_be_cancelled() {
             assert_eq!(*attempts.lock().unwrap(), expected);
         });
     }
+}
+
+#[test]
+fn h10_a_handler_has_a_gap_after_a_rollback_while_all_nodes_were_stopped() {
+    const RESET: &str = "reset after Some(NewTimeline)";
+    simulate(async {
+        let store = SimulatedStore::default();
+        let shared = store.clone();
+        let (mut world, received) = Received::start(move || fed().store(shared.clone())).await;
+        // A restart alone is no gap, and neither is a trim.
+        world.set_value("a", 1).await;
+        received.expect(&world, &["a = 1"]).await;
+        let unseen = world.client.ask("a", script(async |_| {}));
+        unseen.idempotency_key("receipt").await.unwrap();
+        world.await_handler().await;
+        world.client.trim_feed().await.unwrap();
+        world.stop_all().await;
+        let replica = store.backup();
+        world.start_all().await;
+        // The second round goes back to an earlier timeline.
+        for _ in 0..2 {
+            world.set_value("lost", 2).await;
+            received.expect(&world, &["lost = 2"]).await;
+            world.stop_all().await;
+            store.restore(&replica);
+            world.start_all().await;
+            received.expect(&world, &[RESET, "a = 1"]).await;
+            world.await_handler().await;
+        }
+        let mut reader = world.reader().await;
+        world.client.use_store().await.unwrap();
+        assert_eq!(gap(&mut reader).await, Gap::NewTimeline);
+        until(async || {
+            received
+                .lines
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|(_, line)| line == RESET)
+        })
+        .await;
+    });
 }
