@@ -5,6 +5,7 @@ import { test } from 'node:test';
 import { isDeepStrictEqual, types } from 'node:util';
 import fc from 'fast-check';
 import { bytes, json, Kind, message, structured, text } from 'funk-cluster';
+import { handlePage } from '../dist/changes.js';
 import { decodeMessage, encodeMessage } from '../dist/messages.js';
 
 const codecOf = (options) => new Kind('kind', options).definition.codec;
@@ -100,4 +101,30 @@ test('CommonJS gets the same exports, without loading an ES module', async () =>
     assert.ok(!types.isModuleNamespaceObject(required));
     assert.deepEqual(Object.keys(required).sort(), Object.keys(await import(name)));
   }
+});
+
+/** Registers a handler of changes. The result posts stored values to it, as one page. */
+function poster(handler) {
+  const carts = new Kind('cart');
+  carts.onChanges('copy', handler);
+  return (...values) => {
+    const changes = values.map((value) => ({ type: 'value', kind: 'cart', key: 'ann', time_ms: 0, text: value }));
+    return handlePage(new Map([['cart', carts.definition]]), Buffer.from(JSON.stringify({ reader: 'copy', changes })));
+  };
+}
+
+test('a change that cannot be decoded names its entity when it is read', async () => {
+  const post = poster((page) => page.changes[0].value);
+  await assert.rejects(post('{'), (error) => error.message.includes('cart "ann"') && error.cause instanceof Error);
+  await post('{}', '{');
+});
+
+test('a page is rejected while the handler has an earlier one', async () => {
+  let finish;
+  const post = poster(() => finish ?? new Promise((resolve) => (finish = resolve)));
+  const first = post();
+  await assert.rejects(post(), /still busy/);
+  finish();
+  await first;
+  await post();
 });

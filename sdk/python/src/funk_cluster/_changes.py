@@ -3,7 +3,8 @@
 import base64
 import json
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, cast, overload
@@ -81,14 +82,19 @@ class Reader:
     has_state: bool
     _running: threading.Lock = field(default_factory=threading.Lock, compare=False)
 
-    def run_alone(self, page: ChangePage) -> Any:
-        """A thread cannot be cancelled, and must not overwrite the result of a later page."""
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """A call can outlive its request, and must not overwrite the result of a later page."""
         if not self._running.acquire(blocking=False):
             raise RuntimeError("the handler is still busy with an earlier page")
         try:
-            return self.handler(page)
+            yield
         finally:
             self._running.release()
+
+    def run_alone(self, page: ChangePage) -> Any:
+        with self.alone():
+            return self.handler(page)
 
 
 def _text(line: Mapping[str, Any], name: str) -> str | None:

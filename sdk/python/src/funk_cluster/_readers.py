@@ -26,10 +26,11 @@ async def handle(kinds: Mapping[str, Kind], header: Callable[[str], str], body: 
             return Reply(404, b"the program has no such handler of changes")
         reader, _ = readers[posted["reader"]]
         page = read_page(posted, kinds)
-        result = reader.handler(page) if inspect.iscoroutinefunction(reader.handler) else await in_thread(reader.run_alone, page)
+        result = reader.run_alone(page) if inspect.iscoroutinefunction(reader.handler) else await in_thread(reader.run_alone, page)
         # A decorator may hide that the handler is `async`.
         if inspect.isawaitable(result):
-            await result
+            with reader.alone():
+                await result
         return Reply(204, added={"funk-changes": "[]"})
     except Exception as error:
         logger.exception("a handler of changes failed")
