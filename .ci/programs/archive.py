@@ -130,7 +130,8 @@ class Drill:
 
     def kill_processes(self, rounds: int, server: Process) -> None:
         for number in range(rounds):
-            node, archiver = self.cluster.nodes[number % 3], self.archivers.pop(0)
+            # Either archiver may be the one that writes.
+            node, archiver = self.cluster.nodes[number % 3], self.archivers.pop(number % 2)
             crash(node)
             self.await_transfers()
             expect(archiver.poll() is None, "an archiver has exited")

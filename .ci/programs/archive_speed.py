@@ -18,9 +18,8 @@ from minio import BUCKET, minio
 
 URL = f"s3://{BUCKET}/speed"
 LOG = [*FLAGS, "--state", "log"]
-VALUE_BYTES = 1_000
-# The changes are imported in so many files.
-ROUNDS = 60
+# The changes are imported in so many files. Each import has a fixed cost, because it waits for every shard.
+ROUNDS = 6
 MAX_RATIO, MAX_MEGABYTES = 2, 512
 
 
@@ -33,31 +32,32 @@ def run(cluster: Cluster, *words: str) -> tuple[float, int]:
     return time.monotonic() - begun, (usage.ru_maxrss << 10) // 10**6
 
 
-def write(cluster: Cluster, keys: Iterable[int]) -> None:
+def write(cluster: Cluster, keys: Iterable[int], value_bytes: int) -> None:
     with (path := cluster.folder / "lines").open("w") as file:
         for key in keys:
-            print(json.dumps({"kind": "proxy", "key": str(key), "text": random.randbytes(VALUE_BYTES // 2).hex()}), file=file)
+            print(json.dumps({"kind": "proxy", "key": str(key), "text": random.randbytes(value_bytes // 2).hex()}), file=file)
     run(cluster, "import", str(path), "--json")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("funk", type=os.path.realpath)
-    parser.add_argument("--megabytes", type=int, default=1_000, help="the size of the base, in values of 1 KB")
+    parser.add_argument("--megabytes", type=int, default=1_000, help="the size of the base")
+    parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--changes", type=int, default=360_000, help="of random keys; the default is an hour at 100 a second")
     parser.add_argument("--minutes", type=float, default=0, help="spread the changes over this time, which gives more segments")
     options = parser.parse_args()
-    keys, results = range(options.megabytes * 10**6 // VALUE_BYTES), []
+    keys, results = range(options.megabytes * 10**6 // options.value_bytes), []
     with minio(), tempfile.TemporaryDirectory() as folder:
         with running(options.funk, BANK, *LOG, "--feed", "512") as cluster:
-            write(cluster, keys)
+            write(cluster, keys, options.value_bytes)
             archiver = cluster.spawn("archiver", command(cluster, "archive", URL))
             while not archived_ms(cluster, URL):
                 expect(archiver.poll() is None, "the archiver has exited")
                 time.sleep(1)
             for _ in range(ROUNDS):
                 due = time.monotonic() + options.minutes * 60 / ROUNDS
-                write(cluster, random.sample(keys, options.changes // ROUNDS))
+                write(cluster, random.sample(keys, options.changes // ROUNDS), options.value_bytes)
                 time.sleep(max(0, due - time.monotonic()))
             await_archive(cluster, URL)
             run(cluster, "backup", f"{folder}/backup")
