@@ -8,6 +8,7 @@ mod fleet;
 mod node;
 mod options;
 mod process;
+mod process_table;
 mod program;
 mod report;
 pub(crate) mod routes;

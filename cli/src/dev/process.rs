@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 
-use super::{POLL_INTERVAL, lock};
+use super::{POLL_INTERVAL, lock, process_table};
 
 /// Waits until its input closes, as it does even if `funk dev` gets SIGKILL. Then it kills the process groups in the last line, and
 /// its own. The command starts in that one, so it is never unguarded.
@@ -111,9 +111,9 @@ impl Process {
         status
     }
 
-    /// Finds descendants that have left the process group, as `timeout` and `setsid` do. Needs Linux.
+    /// Finds descendants that have left the process group, as `timeout` and `setsid` do.
     pub(super) fn find_descendants(&self) {
-        let (all, mut tree) = (process_table(), lock(&self.tree));
+        let (all, mut tree) = (process_table::read(), lock(&self.tree));
         let (mut groups, mut found) = (tree.groups.clone(), BTreeSet::new());
         let own = tree.watchdog.0.id().cast_signed();
         while let Some([id, _, group]) = all.iter().find(|[id, parent, group]| {
@@ -177,18 +177,4 @@ impl Tree {
         }
         self.groups = groups;
     }
-}
-
-/// The id, parent and group of each process; empty without `/proc`.
-fn process_table() -> Vec<[i32; 3]> {
-    let read = |entry: std::fs::DirEntry| {
-        let id = entry.file_name().to_str()?.parse().ok()?;
-        let stat = std::fs::read(entry.path().join("stat")).ok()?;
-        let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-        let mut fields = str::from_utf8(after_name).ok()?.split_whitespace().skip(1);
-        let mut number = || fields.next()?.parse().ok();
-        Some([id, number()?, number()?])
-    };
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(read).collect()
 }

@@ -31,7 +31,8 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let parsed = match text.strip_prefix("unix:") {
-            Some(path) => Self::unix(path.strip_prefix("//").unwrap_or(path)),
+            Some(path) if cfg!(unix) => return Self::unix(path.strip_prefix("//").unwrap_or(path)),
+            Some(_) => None,
             None => Self::tcp(text),
         };
         let allowed = "expected the address of an HTTP program without a path, for example http://127.0.0.1:3000, \
@@ -39,10 +40,14 @@ impl Address {
         parsed.ok_or_else(|| allowed.to_owned())
     }
 
-    fn unix(path: &str) -> Option<Self> {
-        // The system limits the length.
-        let is_valid = cfg!(unix) && !path.is_empty() && socket2::SockAddr::unix(path).is_ok();
-        is_valid.then(|| Self {
+    fn unix(path: &str) -> Result<Self, String> {
+        if path.is_empty() || socket2::SockAddr::unix(path).is_err() {
+            return Err(format!(
+                "the socket's path has {} bytes; use one of 1 to 107, or at most 103 on macOS",
+                path.len()
+            ));
+        }
+        Ok(Self {
             scheme: Scheme::HTTP,
             authority: Authority::from_static("localhost"),
             socket: Some(path.into()),
@@ -242,9 +247,10 @@ mod tests {
             "http://h:65536",
             "http://user:secret@h:1",
             "unix:",
-            &format!("unix:/{}", "a".repeat(200)),
         ] {
             assert!(Address::parse(invalid).is_err(), "{invalid}");
         }
+        let too_long = Address::parse(&format!("unix:/{}", "a".repeat(200)));
+        assert!(too_long.is_err_and(|error| error.contains("has 201 bytes")));
     }
 }
