@@ -84,7 +84,12 @@ def main(folder: str, command: list[str]) -> int:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{server.server_address[1]}"
     store(folder, "index/config.json", json.dumps({"api": url, "dl": url + "/crates/{crate}-{version}.crate"}).encode())
-    variables = {"CARGO_REGISTRIES_LOCAL_INDEX": f"sparse+{url}/index/", "CARGO_REGISTRIES_LOCAL_TOKEN": "unchecked", "LOCAL_NPM": f"{url}/npm/"}
+    variables = {
+        "CARGO_REGISTRIES_LOCAL_INDEX": f"sparse+{url}/index/",
+        "CARGO_REGISTRIES_LOCAL_TOKEN": "unchecked",
+        "LOCAL_NPM": f"{url}/npm/",
+        "LOCAL_REGISTRY_FOLDER": folder,
+    }
     return subprocess.call(command, env=os.environ | variables)
 
 
