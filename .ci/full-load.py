@@ -34,7 +34,7 @@ BURST_SECONDS = 3
 # The key `busy` holds its lock for WORK seconds. The quiet keys beside it take less, so that a delay shows.
 QUIET_WORK, QUIET_RATE = 0.01, 20
 # A request for a key that begins with `sender` sends a message to so many keys. Each takes this many seconds of a worker.
-RECEIVERS, MESSAGE_WORK = 500, 0.001
+RECEIVERS, MESSAGE_WORK, SENDER_RATE = 500, 0.001, 10
 KILL_RATE, KILL_MARGIN = 100, 0.1
 
 
@@ -72,7 +72,8 @@ class Program:
 
     def __init__(self, work: float) -> None:
         self.work, self.workers = work, asyncio.Semaphore(WORKERS)
-        self.messages = 0
+        # How many messages it has handled, and when those that it sends are due.
+        self.messages, self.burst_at = 0, 0.0
 
     async def handle(self, headers: dict[str, str]) -> int:
         url, key = urllib.parse.urlsplit(headers["funk-state"]), headers["funk-key"]
@@ -82,7 +83,8 @@ class Program:
             self.messages += 1
             return 200
         if key.startswith("sender"):
-            sends = [{"method": "POST", "path": f"/send?key=receiver{number}", "text": key} for number in range(RECEIVERS)]
+            after = max(0, self.burst_at - time.monotonic())
+            sends = [{"method": "POST", "path": f"/send?key=receiver{number}&after={after:.3f}", "text": key} for number in range(RECEIVERS)]
             return (await request(url.port or 0, "POST", f"{url.path}/batch", json.dumps(sends).encode())).status or 500
         return await self.increment(url, key)
 
@@ -265,16 +267,18 @@ async def busy_key(options: argparse.Namespace) -> tuple[str, bool]:
 
 
 async def messages(options: argparse.Namespace) -> tuple[str, bool]:
+    """All are due at once, after their senders have ended. Those are requests themselves, which nothing holds back."""
     senders = max(1, options.messages // RECEIVERS)
     async with cluster(options, QUIET_WORK) as nodes:
         keys = [key for keys in zip(*[await keys_of(node) for node in nodes], strict=True) for key in keys]
-        alone, beside = await quiet(nodes[0], keys, options.seconds), list[Response]()
-        start = time.monotonic()
-        sent = asyncio.create_task(offer(20, senders / 20, lambda n: request(nodes[n % NODES].http, "POST", f"/sender{n}")))
+        start = time.monotonic() + senders / SENDER_RATE + options.seconds
+        for node in nodes:
+            node.program.burst_at = start
+        await offer(SENDER_RATE, senders / SENDER_RATE, lambda n: request(nodes[n % NODES].http, "POST", f"/sender{n}"))
+        alone, beside = await quiet(nodes[0], keys, start - time.monotonic()), list[Response]()
         while (handled := sum(node.program.messages for node in nodes)) < senders * RECEIVERS and time.monotonic() < start + 10 * options.seconds:
             beside += await quiet(nodes[0], keys, 1)
         seconds = time.monotonic() - start
-        await sent
     result, is_met = compare(alone, beside)
     return f"{result}; {handled:,} messages took {seconds:.0f} s", is_met and handled >= senders * RECEIVERS
 

@@ -285,6 +285,8 @@ funk::declare_mutants! {
     RejectedMessageLost = "rejected-message-lost",
     /// Background work runs at full speed while it slows requests (rule E32).
     BurstsUnpaced = "bursts-unpaced",
+    /// A burst at its lowest limit runs without a pause (rule E32).
+    BurstsIgnoreTicks = "bursts-ignore-ticks",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
 }

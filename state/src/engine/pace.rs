@@ -10,13 +10,15 @@ use crate::mutants::{Mutant, mutated};
 
 /// The limit changes at most this often.
 pub(crate) const ROUND: Duration = Duration::from_millis(50);
+/// A burst that was cut to the lowest limit proceeds only at multiples of this time.
+const TICK: Duration = Duration::from_millis(20);
 /// So many steps cause no queue worth measuring. A burst begins with this limit.
 const LIGHT_LOAD: usize = 2;
 const MIN_LIMIT: f64 = 1.0;
 /// As good as no limit.
 const MAX_LIMIT: f64 = 65_536.0;
 /// By this factor background work may slow requests.
-const TOLERANCE: f64 = 1.4;
+const TOLERANCE: f64 = 1.3;
 /// The most that one round divides or multiplies the limit by.
 const MAX_CUT: f64 = 4.0;
 const MAX_GROWTH: f64 = 1.25;
@@ -25,7 +27,7 @@ const UNSEEN_LATENCY: Duration = Duration::from_millis(1);
 /// After this time without a response there is no limit.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// Work that has been held back for longer is the node's normal load.
-const MAX_BURST: Duration = Duration::from_secs(60);
+const MAX_BURST: Duration = Duration::from_secs(120);
 /// The weight of a round in the baseline under a light load, and under a load that must be accepted.
 const LIGHT_WEIGHT: f64 = 1.0 / 8.0;
 const ACCEPTED_WEIGHT: f64 = 1.0 / 64.0;
@@ -37,6 +39,8 @@ pub(crate) struct Workload {
     pub(crate) running: usize,
     /// Whether the limit holds back further ones.
     pub(crate) is_held: bool,
+    /// Whether it is more than the node's requests have earned.
+    pub(crate) exceeds_credit: bool,
 }
 
 impl Workload {
@@ -56,8 +60,12 @@ struct Baseline {
 pub(crate) struct Pace {
     limit: f64,
     baseline: Option<Baseline>,
+    /// What is added to the baseline, because requests have been slow even at the lowest limit.
+    excess: f64,
     /// How far the last rounds were below the tolerated latency.
     margin: f64,
+    /// Whether this burst has been cut to the lowest limit.
+    has_ticks: bool,
     load: Workload,
     held_since: Option<Time>,
     /// The highest load that the requests of this round have met.
@@ -80,6 +88,15 @@ impl Pace {
             true => usize::MAX,
             false => self.limit as usize,
         }
+    }
+
+    /// When a step may begin, or an inbox continue, unless it is now. Those that proceed together share their commits.
+    pub(crate) fn next_tick(&self, now: Time) -> Option<Time> {
+        let waits = self.has_ticks
+            && self.load.is_held
+            && self.load.exceeds_credit
+            && !mutated(Mutant::BurstsIgnoreTicks);
+        waits.then(|| Time((now.0 + 1).next_multiple_of(TICK.as_nanos() as u64)))
     }
 
     pub(crate) fn set_workload(&mut self, load: Workload, now: Time) {
@@ -134,34 +151,49 @@ impl Pace {
         }
         self.limit = self.limit.clamp(MIN_LIMIT, MAX_LIMIT);
         self.held_since = self.held_since.filter(|_| !self.peak.is_light());
+        self.has_ticks &= !self.peak.is_light();
         self.peak = self.load;
     }
 
     fn adjust(&mut self, latency: f64, now: Time) {
         if self.peak.is_light() {
             self.learn(latency, LIGHT_WEIGHT);
+            self.excess /= 2.0;
             // Not at once, because a burst has gaps.
             (self.limit, self.margin) = ((self.limit * LIGHT_LOAD as f64).sqrt(), 0.0);
             return;
         }
-        let is_lasting = self.held_since.is_some_and(|at| now >= at + MAX_BURST);
-        if self.limit < LIGHT_LOAD as f64 || is_lasting {
-            self.learn(latency, ACCEPTED_WEIGHT);
-        }
-        let margin = self
-            .baseline
-            .map_or(-MAX_CUT.ln(), |Baseline { level, spread }| {
-                level + spread.max(TOLERANCE.ln()) - latency
-            });
+        let margin = self.margin_of(latency, now);
         self.margin = self.margin.midpoint(margin);
         // Only as far as this round and the average agree: the one is noisy, and the other late.
         let agreed = self.margin.max(margin.min(0.0)).min(margin.max(0.0));
         let factor = agreed.exp().clamp(1.0 / MAX_CUT, MAX_GROWTH);
         if factor < 1.0 {
             self.limit = self.limit.min(self.peak.running as f64) * factor;
+            self.has_ticks |= self.limit < LIGHT_LOAD as f64;
         } else if self.peak.is_held {
             self.limit *= factor;
         }
+    }
+
+    /// How far a latency beside a burst is below the tolerated one.
+    fn margin_of(&mut self, latency: f64, now: Time) -> f64 {
+        let is_lowest = self.limit < LIGHT_LOAD as f64;
+        let is_lasting = self.held_since.is_some_and(|at| now >= at + MAX_BURST);
+        if is_lasting || (is_lowest && self.baseline.is_none()) {
+            self.learn(latency, ACCEPTED_WEIGHT);
+        }
+        let Some(Baseline { level, spread }) = self.baseline else {
+            return -MAX_CUT.ln();
+        };
+        let margin = level + spread.max(TOLERANCE.ln()) - latency;
+        if margin >= 0.0 {
+            // Whatever else has slowed the requests is over.
+            self.excess /= 2.0;
+        } else if is_lowest {
+            self.excess += ACCEPTED_WEIGHT * (latency - level - self.excess);
+        }
+        margin + self.excess
     }
 
     fn learn(&mut self, latency: f64, weight: f64) {
@@ -189,6 +221,7 @@ mod tests {
                 Workload {
                     running,
                     is_held: running < due,
+                    exceeds_credit: true,
                 },
                 now,
             );
@@ -203,12 +236,21 @@ mod tests {
 
     #[test]
     fn e32_a_burst_slows_requests_less_than_twice_until_it_is_the_normal_load() {
-        let limits = limits(240, |_, running| Some(20 + running));
+        let limits = limits(360, |_, running| Some(20 + running));
         assert!(
-            limits[10..600].iter().all(|limit| (4..20).contains(limit)),
+            limits[10..1_200]
+                .iter()
+                .all(|limit| (4..20).contains(limit)),
             "{limits:?}"
         );
         assert_eq!(limits.last(), Some(&1_000));
+    }
+
+    #[test]
+    fn e32_the_requests_that_send_a_burst_do_not_raise_its_limit_for_good() {
+        let senders = |n| if (50..130).contains(&n) { 100 } else { 0 };
+        let limits = limits(50, |n, running| Some(20 + running + senders(n)));
+        assert!(limits.iter().all(|limit| *limit < 20), "{limits:?}");
     }
 
     #[test]

@@ -28,12 +28,14 @@ const MAX_UPCOMING: usize = 8;
 /// The pause after a scan, for each [`MAX_ACTIVE`] records that it has read again.
 const SCAN_INTERVAL: Duration = Duration::from_millis(5);
 const OVERDUE_AFTER_MS: u64 = 1_000;
-/// How long a step counts against the pace. A longer one mostly waits, unless it handles the messages of an inbox.
+/// How long a step counts against the pace. A longer one mostly waits, unless it moves or handles the messages of an inbox.
 const PACED_FOR: Duration = Duration::from_millis(100);
 /// While the pace holds steps back, it is asked again this often.
 const PACE_INTERVAL: Duration = Duration::from_millis(10);
 /// Bounds how long the work of the past counts against the credit of requests.
 const MAX_DEBT: i64 = 256;
+/// A load that requests have earned has up to this debt, because its work comes in batches.
+const USUAL_DEBT: i64 = 16;
 
 pub(crate) type Id = (ShardId, RecordKey);
 
@@ -154,6 +156,7 @@ impl Schedule {
         Workload {
             running: self.paced.len(),
             is_held: self.is_held,
+            exceeds_credit: self.credit < -USUAL_DEBT,
         }
     }
 
@@ -220,7 +223,7 @@ impl Schedule {
         }
         let (id, step) = self.ready.pop_front()?;
         let duration = match (id.1.key_type(), step) {
-            (Some(KeyType::Inbox), Step::Fire) => SLOW_AFTER,
+            (Some(KeyType::Inbox), Step::Fire) | (Some(KeyType::Arrival), _) => SLOW_AFTER,
             _ => PACED_FOR,
         };
         let job = self.jobs.get_mut(&id).expect("each step has a job");

@@ -170,6 +170,8 @@ struct Worker;
 #[derive(Clone, Serialize, Deserialize)]
 enum Order {
     Work,
+    /// Uses the pool so many times, each for so many milliseconds.
+    Use(u32, u64),
     SetTimer,
     StartJob,
     Send(Vec<String>, Box<Order>),
@@ -182,6 +184,13 @@ impl Message for Order {
 async fn obey(mut worker: Entity<Worker>, order: Order) -> Result<(), String> {
     match order {
         Order::Work => use_pool(worker.dependency(), worker.key()).await,
+        Order::Use(times, duration) => {
+            let pool: Arc<Pool> = worker.dependency();
+            for _ in 0..times {
+                let _permit = pool.permits.acquire().await;
+                sleep(duration).await;
+            }
+        }
         Order::SetTimer => worker.set_timer("work", ms(1_000)),
         Order::StartJob => worker.start_job("work"),
         Order::Send(keys, order) => keys
@@ -204,22 +213,57 @@ fn workers() -> Kind<Worker> {
         })
 }
 
+async fn with_pool(permits: usize) -> (World, Arc<Pool>) {
+    let pool = Arc::new(Pool {
+        permits: Semaphore::new(permits),
+        uses: AtomicUsize::new(0),
+    });
+    let (shared, store) = (pool.clone(), Tap::default());
+    let entities = move || {
+        Entities::builder()
+            .store(store.clone())
+            .kind(workers())
+            .dependency(shared.clone())
+    };
+    (World::with(entities).await, pool)
+}
+
+#[test]
+fn e32_a_burst_pauses_if_a_single_inbox_would_slow_requests() {
+    simulate(async {
+        let (world, _) = with_pool(1).await;
+        let median = async || {
+            let mut latencies = Vec::new();
+            for _ in 0..9 {
+                sleep(97).await;
+                let begun = Instant::now();
+                world
+                    .client
+                    .ask("quiet", Order::Use(20, 1))
+                    .await
+                    .unwrap()
+                    .unwrap();
+                latencies.push(begun.elapsed());
+            }
+            *latencies.select_nth_unstable(4).1
+        };
+        let normal = median().await;
+        let keys = beside(&world, "quiet", 8).into_iter().cycle().take(800);
+        let burst = Order::Send(keys.collect(), Order::Use(1, 3).into());
+        world.client.ask("sender", burst).await.unwrap().unwrap();
+        let slowed = median().await;
+        assert!(
+            normal < slowed && slowed <= 2 * normal,
+            "{normal:?} became {slowed:?}"
+        );
+    });
+}
+
 #[test]
 fn e32_a_burst_of_messages_timers_or_jobs_slows_requests_at_most_twice() {
     const BURST: usize = 250;
     simulate(async {
-        let pool = Arc::new(Pool {
-            permits: Semaphore::new(8),
-            uses: AtomicUsize::new(0),
-        });
-        let (shared, store) = (pool.clone(), Tap::default());
-        let world = World::with(move || {
-            Entities::builder()
-                .store(store.clone())
-                .kind(workers())
-                .dependency(shared.clone())
-        })
-        .await;
+        let (world, pool) = with_pool(8).await;
         let request = async || {
             sleep(37).await;
             let begun = Instant::now();

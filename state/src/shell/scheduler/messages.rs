@@ -1,5 +1,6 @@
 //! Takes durable messages into their inboxes, and runs their handlers (rules E17, E29 and E37).
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use funk::transport::BoxFuture;
@@ -29,6 +30,8 @@ use crate::types::limits::MAX_REJECTED_MESSAGES;
 use crate::types::position::Position;
 
 const MESSAGES_PER_STEP: usize = 256;
+/// Moving so many into an inbox costs about as much as a commit of its own.
+const MOVES_PER_TICK: usize = 16;
 /// After this time an inbox gives up its place in the schedule.
 const TURN: Duration = Duration::from_secs(1);
 
@@ -36,13 +39,20 @@ impl Scheduler {
     /// Moves an entity's first arrivals into its inbox. That needs no handler, so a blocked inbox has only one due record.
     pub(super) async fn take_in(&self, owned: OwnedShard, arrivals: &RecordKey) -> Option<()> {
         let inbox = arrivals.as_part()?.0.part(KeyType::Inbox, b"");
-        let (held, has_moved) = self.move_arrivals(owned, &inbox).await?;
-        if has_moved {
+        let (held, moved) = self.move_arrivals(owned, &inbox).await?;
+        // Rule E32: the step itself has paid for one.
+        let further = moved.saturating_sub(1);
+        self.node.traffic.credit.fetch_sub(further as i64, Relaxed);
+        if moved > 0 {
             self.shards.schedule(Input::Hint((owned.shard, inbox)));
         }
         let durable = held.sync();
         drop(held);
-        durable.await.ok()
+        durable.await.ok()?;
+        for _ in 0..further / MOVES_PER_TICK {
+            self.await_tick().await;
+        }
+        Some(())
     }
 
     /// Does the same in the inbox's own turn, and handles the messages before that is committed (rule E37).
@@ -55,8 +65,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the inbox's lock, and whether there were any.
-    async fn move_arrivals(&self, owned: OwnedShard, inbox: &RecordKey) -> Option<(Held, bool)> {
+    /// Returns the inbox's lock, and how many there were.
+    async fn move_arrivals(&self, owned: OwnedShard, inbox: &RecordKey) -> Option<(Held, usize)> {
         let entity = inbox.as_part()?.0;
         let held = self.records.hold(owned, inbox, Access::Lock).await.ok()?;
         let mut scan = Scan::new(
@@ -70,8 +80,8 @@ impl Scheduler {
             .read_step(owned, &mut scan, Layers::under(&held))
             .await
             .ok()?;
-        let has_moved = !rows.is_empty();
-        if has_moved {
+        let moved = rows.len();
+        if moved > 0 {
             let id = self.node.new_id();
             let now = self.node.now();
             held.step(|shard, hold| shard.take_in(hold, rows, id, now))
@@ -80,7 +90,7 @@ impl Scheduler {
         if !scan.range.is_empty() {
             self.shards.schedule(Input::DueAt(0));
         }
-        Some((held, has_moved))
+        Some((held, moved))
     }
 
     /// Handles the first messages of an inbox. None waits for the commit of the one before, so they share commits.
@@ -109,6 +119,7 @@ impl Scheduler {
             )
             .await
             .ok()?;
+        let mut resumed = begun;
         for (at, index) in (0..rows.len().max(1)).zip(log.first..) {
             // An entry that the store has lost fails like a corrupt one, so that the operator sees it.
             let row = rows.get(at).filter(|(key, _)| last_number(key) == index);
@@ -144,7 +155,7 @@ impl Scheduler {
             }
             node.counters().count(Count::MessageHandled);
             // Not before, which would give the move into the inbox a commit of its own.
-            self.pace_message().await;
+            self.pace_message(&mut resumed).await;
             if now.lease.since(begun) >= TURN {
                 break;
             }

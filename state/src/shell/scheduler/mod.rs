@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use funk::time::Time;
 use funk_history::trace::Trace;
 use tokio::sync::Semaphore;
 
@@ -24,6 +25,7 @@ use super::records::locking::Outcome;
 use super::registry::Registry;
 use super::shards::Shards;
 use super::transaction::stored::MAX_FURTHER_PAGES;
+use crate::lock;
 use crate::types::error::Error;
 use running::RunningJobs;
 use timer_errors::TimerErrors;
@@ -74,10 +76,23 @@ impl Scheduler {
         }
     }
 
-    /// Rule E32: one step handles many messages, so each is charged too.
-    async fn pace_message(&self) {
+    /// Rule E32: waits only during a burst that is held back.
+    async fn await_tick(&self) {
+        let environment = self.node.environment();
+        let tick = lock(&self.node.traffic.pace).next_tick(environment.now());
+        if let Some(tick) = tick {
+            environment.sleep_until(tick).await;
+        }
+    }
+
+    /// Rule E32: one step handles many messages, so each is charged too. `resumed` is when the inbox last passed a tick.
+    async fn pace_message(&self, resumed: &mut Time) {
         self.node.traffic.credit.fetch_sub(1, Relaxed);
         let now = || self.node.environment().now();
+        if now() >= *resumed + TIME_SLICE {
+            self.await_tick().await;
+            *resumed = now();
+        }
         if now().0 >= self.slice_ends.load(Relaxed) {
             tokio::task::yield_now().await;
             self.slice_ends.store((now() + TIME_SLICE).0, Relaxed);

@@ -110,6 +110,7 @@ impl Scheduler {
 
     async fn process(self: Arc<Self>, id: Id, step: Step, turn: Option<RetryTurn>) {
         // Before the record is held, so that a request can still fire the timer at once (rule E10).
+        self.await_tick().await;
         let paced = match step {
             Step::Fire => {
                 let _turn = match &turn {
