@@ -243,10 +243,15 @@ async def quiet(node: Node, keys: list[str], seconds: float) -> list[Response]:
     return [response for _, response in await offer(QUIET_RATE, seconds, lambda n: request(node.http, "POST", keys[n % len(keys)]))]
 
 
-def compare(alone: list[Response], beside: list[Response]) -> tuple[str, bool]:
-    before, after = (sorted(1000 * response.seconds for response in run)[len(run) * 99 // 100] for run in (alone, beside))
+def compare(alone: list[Response], beside: list[Response], factors: dict[int, float]) -> tuple[str, bool]:
+    """`factors` says by how much each percentile of the latency may grow."""
     failed = sum(response.status != 200 for response in alone + beside)
-    return f"{failed} requests for other keys failed, and their p99 went from {before:.0f} to {after:.0f} ms", failed == 0 and after <= 2 * before
+    result, is_met = f"{failed} requests for other keys failed", failed == 0
+    for percentile, factor in factors.items():
+        before, after = (sorted(1000 * response.seconds for response in run)[len(run) * percentile // 100] for run in (alone, beside))
+        result += f", their p{percentile} went from {before:.0f} to {after:.0f} ms"
+        is_met &= after <= factor * before
+    return result, is_met
 
 
 async def busy_key(options: argparse.Namespace) -> tuple[str, bool]:
@@ -261,7 +266,7 @@ async def busy_key(options: argparse.Namespace) -> tuple[str, bool]:
             offer(6 / WORK, options.seconds, lambda n: request(nodes[n % NODES].http, "POST", "/busy")),
         )
     served = sum(response.status == 200 and response.begun + response.seconds <= end for _, response in busy)
-    percent, (result, is_met) = 100 * served * WORK / options.seconds, compare(alone, beside)
+    percent, (result, is_met) = 100 * served * WORK / options.seconds, compare(alone, beside, {99: 2})
     is_shed = {response.status for _, response in busy} == {200, 503}
     return f"{result}; the key served {percent:.0f} % of its capacity", is_met and is_shed and percent >= 80
 
@@ -279,7 +284,8 @@ async def messages(options: argparse.Namespace) -> tuple[str, bool]:
         while (handled := sum(node.program.messages for node in nodes)) < senders * RECEIVERS and time.monotonic() < start + 10 * options.seconds:
             beside += await quiet(nodes[0], keys, 1)
         seconds = time.monotonic() - start
-    result, is_met = compare(alone, beside)
+    # The pace follows the average latency. The slowest requests wait behind a commit that takes in a whole inbox.
+    result, is_met = compare(alone, beside, {50: 2, 90: 2, 99: 3})
     return f"{result}; {handled:,} messages took {seconds:.0f} s", is_met and handled >= senders * RECEIVERS
 
 
