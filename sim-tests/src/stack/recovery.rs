@@ -35,6 +35,7 @@ impl World {
 
         lock(&self.installed)[survivor].recovers = self.sim.disk(&self.names[survivor]);
         self.shared.lock().nodes[survivor].disk.is_set_back = true;
+        self.shared.lock().entities.expects_new_timeline = true;
         self.restart(survivor, Disk::Kept);
         others.iter().for_each(|&at| self.restart(at, Disk::Lost));
         self.await_well(self.recovery_bound())?;

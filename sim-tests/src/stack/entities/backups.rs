@@ -39,7 +39,7 @@ impl World {
         if !self.plan.seed.is_multiple_of(4) {
             return Ok(());
         }
-        self.shared.lock().entities.has_restored = true;
+        self.shared.lock().entities.expects_new_timeline = true;
         self.note("an operator suspends, backs up and restores");
         let done = self.ask(self.there()[0], TIMEOUT, |cluster| async move {
             let client = EntityClient::from(cluster);

@@ -251,10 +251,10 @@ impl Copies {
         match feed::records(client, point, usize::MAX, Duration::ZERO).await {
             Err(FeedError::Gap(gap)) => {
                 lock(&self.table).take_if(|table| table.point == point);
-                if gap == Gap::NewTimeline && !self.shared.lock().entities.has_restored {
+                if gap == Gap::NewTimeline && !self.shared.lock().entities.expects_new_timeline {
                     self.note(Err(Violation::new(
                         "H5",
-                        "the feed begins a new timeline without a restore".to_owned(),
+                        "the feed begins a new timeline without a restore or a recovery".to_owned(),
                     )));
                 }
             }

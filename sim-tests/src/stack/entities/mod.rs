@@ -68,8 +68,8 @@ pub(super) struct EntityRecord {
     proxied: proxied::Observations,
     rooms: rooms::Observations,
     shop: shop::Observations,
-    /// Whether a restore has begun, which ends the feed's timeline.
-    has_restored: bool,
+    /// Whether a restore or a recovery has begun, which ends the feed's timeline.
+    pub(in crate::stack) expects_new_timeline: bool,
     /// Set before the drills, some of which lose commits on purpose.
     is_feed_judged: bool,
     /// The export that was imported under load.
