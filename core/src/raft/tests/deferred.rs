@@ -102,6 +102,7 @@ fn r7_a_deposed_leader_gives_no_read_index() {
     simulate(async {
         let mut cluster = Cluster::formed(6, 3).await;
         let former = cluster.leader().unwrap();
+        cluster.append(former, "first").await.unwrap();
         assert!(cluster.nodes[&former].handle.read_index().await.is_some());
         cluster.isolate(former);
         cluster.run_for(1_000 * MS).await;

@@ -472,7 +472,9 @@ impl Received {
     }
 
     async fn expect(&self, world: &World, expected: &[&str]) {
-        until(async || self.lines.lock().unwrap().len() >= expected.len()).await;
+        let has_all = until(async || self.lines.lock().unwrap().len() >= expected.len());
+        // After a timeout the assertion shows what is missing.
+        _ = tokio::time::timeout(2 * crate::world::TIMEOUT, has_all).await;
         let expected = Vec::from_iter(expected.iter().map(|line| (world.home(), line.to_string())));
         assert_eq!(std::mem::take(&mut *self.lines.lock().unwrap()), expected);
     }
