@@ -361,7 +361,7 @@ mod services {
     #[derive(Serialize, Deserialize)]
     struct Rooms(Mutex<BTreeMap<String, Room>>);
 
-    fn rollouts<Visit: Message>(keeper: impl Keeper<State = Rooms> + Handle<Visit>) {
+    fn rollouts<Visit: Message>(keeper: impl Handle<Visit, State = Rooms>) {
         let service = Typed::new(keeper).handles::<Visit>().transfers_state();
     }
 
