@@ -17,7 +17,7 @@ fn point_in(register: &[u8]) -> Option<Point> {
 
 impl Feed {
     /// Returns the point that the register has afterwards. The revision 0 only reads.
-    async fn swap_register(&self, revision: u64, value: Bytes) -> Result<Option<Point>, Error> {
+    async fn swap_end(&self, revision: u64, value: Bytes) -> Result<Option<Point>, Error> {
         let cluster = self.node.cluster()?;
         let swap = cluster.swap_register(revision, value);
         let result = self.node.environment().timeout(REQUEST_TIMEOUT, swap).await;
@@ -40,7 +40,7 @@ impl Feed {
             };
             let end = self.publish().await?.end.on(setting.timeline);
             let covers = |point: Point| point.timeline == end.timeline && point >= end;
-            let swap = self.swap_register(register.revision, encode(&(store, end)));
+            let swap = self.swap_end(register.revision, encode(&(store, end)));
             if point_in(&register.value).is_some_and(covers) || swap.await?.is_some_and(covers) {
                 break;
             }
@@ -55,7 +55,7 @@ impl Feed {
         }
         // Before the register, which gets each timeline before that begins.
         let timeline = self.timeline().await?;
-        match self.swap_register(0, Bytes::new()).await? {
+        match self.swap_end(0, Bytes::new()).await? {
             None => Ok(()),
             Some(end) if end.timeline != timeline.id => Ok(self.end_timeline(timeline).await?),
             // The read ends the timeline if it must (rule H5).
