@@ -563,14 +563,23 @@ fn system_monotonic() -> Duration {
     clock(rustix::time::ClockId::Monotonic).since(Time::default())
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", target_vendor = "apple"))]
 fn clock(id: rustix::time::ClockId) -> Time {
     let now = rustix::time::clock_gettime(id);
     Time(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
 }
 
-// Elsewhere the standard library's clock serves for both; `docs/operating/upgrades.md` says which platforms stop it in suspend.
-#[cfg(not(target_os = "linux"))]
+/// Apple's CLOCK_MONOTONIC counts sleep, whereas the standard library's clock does not.
+#[cfg(target_vendor = "apple")]
+fn system_now() -> Time {
+    // The system derives it from the wall clock and the time of boot. A correction of those must not move it back.
+    static LATEST: AtomicU64 = AtomicU64::new(0);
+    let Time(now) = clock(rustix::time::ClockId::Monotonic);
+    Time(now.max(LATEST.fetch_max(now, Ordering::Relaxed)))
+}
+
+// Elsewhere the standard library's clock serves for both, and may stop in suspend.
+#[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
 fn system_now() -> Time {
     Time::default() + system_monotonic()
 }
