@@ -51,18 +51,21 @@ async def client(port: int) -> AsyncIterator[Callable[[str], Awaitable[Any]]]:
     """Posts on one connection. A library would take a noticeable part of the machine."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
 
-    async def post(path: str) -> Any:
-        writer.write(f"POST {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: 0\r\n\r\n".encode())
+    async def request(path: str, method: str = "POST") -> Any:
+        writer.write(f"{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: 0\r\n\r\n".encode())
         async with asyncio.timeout(REQUEST_TIMEOUT):
             head = await reader.readuntil(b"\r\n\r\n")
             length = re.search(rb"(?i)content-length: (\d+)", head)
             body = await reader.readexactly(int(length[1]) if length else 0)
+        # Under load Restate sometimes calls a new workflow a duplicate. It runs all the same, so the client waits for its result.
+        if head.startswith(b"HTTP/1.1 409") and method == "POST" and b"already invoked" in body:
+            return await request(f"/restate/workflow{path.removesuffix('/run')}/attach", "GET")
         if not (length and head.startswith(b"HTTP/1.1 200")):
-            raise Failed(f"POST {path}: {(head + body).decode()}")
+            raise Failed(f"{method} {path}: {(head + body).decode()}")
         return json.loads(body)
 
     with closing(writer):
-        yield post
+        yield request
 
 
 def await_ready(system: System) -> None:
