@@ -1,7 +1,7 @@
 //! `funk recover`: forms a new cluster from one data directory, after a quorum is permanently lost.
 
 use std::io::{BufRead, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use funk::inspect::Inspection;
@@ -80,21 +80,20 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
         node = done.node,
         cluster = done.cluster_id,
         last = done.last,
-        copy = describe_copy(&done),
+        copy = describe_copy(&done, &arguments.data_dir),
     );
     write_out(text.lines())
 }
 
-fn describe_copy(done: &Recovered) -> String {
+fn describe_copy(done: &Recovered, dir: &Path) -> String {
     let backup = done.backup.display();
-    if done.not_copied.is_empty() {
+    if !done.omits_entities(dir) {
         return format!("A copy of the old directory is in {backup}. It has all files.");
     }
     format!(
         "A copy of the old log is in {backup}.\n\
-         Not copied, for lack of room: `{}`. The recovery has not changed the entities, but the node will.\n\
-         To be able to undo the recovery later, copy them to another disk before you start the node.",
-        done.not_copied.join("`, `")
+         Not copied, for lack of room: `entities`. The recovery has not changed the entities, but the node will.\n\
+         To be able to undo the recovery later, copy them to another disk before you start the node."
     )
 }
 

@@ -42,8 +42,6 @@ pub struct Recovered {
     pub begins_after: LogIndex,
     /// Path of the backup of the original directory.
     pub backup: PathBuf,
-    /// Names of the files that the backup omits for lack of room. The recovery has not changed them.
-    pub not_copied: Vec<String>,
 }
 
 /// Why a recovery failed. The directory is left unchanged.
@@ -232,7 +230,6 @@ pub(crate) fn rewrite(
         last: LogIndex(last.index),
         begins_after: LogIndex(begins_after.index),
         backup,
-        not_copied: Vec::new(),
     })
 }
 

@@ -18,13 +18,13 @@ pub(super) enum Entities {
     IfThereIsRoom,
 }
 
-/// Copies `dir` to the new directory `backup`. Returns the names of the files that it has left out.
+/// Copies `dir` to the new directory `backup`.
 pub(super) fn copy(
     files: &dyn Files,
     dir: &Path,
     backup: &Path,
     entities: Entities,
-) -> io::Result<Vec<String>> {
+) -> io::Result<()> {
     fs::create_dir(backup)?;
     fill(files, dir, backup, entities).inspect_err(|_| {
         // A partial backup could be mistaken for a complete one.
@@ -32,12 +32,7 @@ pub(super) fn copy(
     })
 }
 
-fn fill(
-    files: &dyn Files,
-    dir: &Path,
-    backup: &Path,
-    entities: Entities,
-) -> io::Result<Vec<String>> {
+fn fill(files: &dyn Files, dir: &Path, backup: &Path, entities: Entities) -> io::Result<()> {
     let names = files.list()?.into_iter();
     let (mut left_out, mut copied): (Vec<_>, Vec<_>) = names
         .filter(|name| name != LOCK_FILE)
@@ -59,8 +54,7 @@ fn fill(
         copy_sparse(&dir.join(&name), &backup.join(&name))?;
     }
     target.sync_dir()?;
-    Disk::open(&backup.join(".."))?.sync_dir()?;
-    Ok(left_out)
+    Disk::open(&backup.join(".."))?.sync_dir()
 }
 
 /// The space that a copy would take.

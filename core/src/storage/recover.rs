@@ -26,7 +26,7 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 /// [`force_new_cluster_of_any`]. The directory is first copied to `DIR.backup-STORE` (or `DIR.backup-STORE-2` and so on, if an
 /// earlier attempt has left that). It is unchanged unless this returns success. Blocks the thread meanwhile.
 ///
-/// A recovery does not change the file `entities`. The copy [omits it](Recovered::not_copied) if it would leave the node short of
+/// A recovery does not change the file `entities`. The copy [omits it](Recovered::omits_entities) if it would leave the node short of
 /// space. [`force_new_cluster_with_backup_in`] makes a complete copy on another disk.
 pub fn force_new_cluster(
     dir: &Path,
@@ -73,16 +73,18 @@ fn recover(
     let found = crate::raft::recover::read(&files, dir)?;
     let backup = backup_of(dir, folder, found.store());
     let entities = folder.map_or(Entities::IfThereIsRoom, |_| Entities::Required);
-    let not_copied =
-        copy(&*files, dir, &backup, entities).map_err(|source| RecoverError::Backup {
-            path: backup.clone(),
-            source,
-        })?;
-    let recovered = crate::raft::recover::rewrite(&files, dir, found, state, backup)?;
-    Ok(Recovered {
-        not_copied,
-        ..recovered
-    })
+    copy(&*files, dir, &backup, entities).map_err(|source| RecoverError::Backup {
+        path: backup.clone(),
+        source,
+    })?;
+    crate::raft::recover::rewrite(&files, dir, found, state, backup)
+}
+
+impl Recovered {
+    /// Whether the backup of `dir` omits the file `entities`, for lack of room. Call it before the node starts.
+    pub fn omits_entities(&self, dir: &Path) -> bool {
+        dir.join(wal::volume::FILE).exists() && !self.backup.join(wal::volume::FILE).exists()
+    }
 }
 
 /// An unused path for the backup, in `folder` or else beside `dir`.
