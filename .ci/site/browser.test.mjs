@@ -59,6 +59,15 @@ visit('a search for "idempotency" leads to a page that has the word', '', async 
   await see(page.locator('main mark', { hasText: 'idempotency' }), 'result');
 });
 
+visit('a search finds flags, and names inside code', 'docs/limits.html', async (page) => {
+  await page.locator('#mdbook-search-toggle').click();
+  for (const [query, chapter] of [['signalJob', 'steps'], ['keyed_by', 'python'], ['job_outcome', 'steps'], ['--at', 'archive']]) {
+    await page.locator('#mdbook-searchbar').fill(query);
+    await page.keyboard.press('End');
+    await page.locator(`#mdbook-searchresults a[href*="/${chapter}.html?highlight=${query}#"]`).first().waitFor();
+  }
+});
+
 visit('the navigation leads to the drawings of states', '', async (page) => {
   for (const [chapter, drawing] of [['steps', 'job-states'], ['queries', 'index-states']]) {
     await page.locator(`#mdbook-sidebar a[href$="building/${chapter}.html"]`).click();
@@ -83,12 +92,16 @@ visit('the reference of Python finds an inherited method', 'docs/reference.html'
   await page.locator('input[type=search]').fill('set_expiry');
   await page.locator('.search-result a[href$="#AsyncEntity.set_expiry"]').click();
   await see(page.locator('[id="AsyncEntity.set_expiry"] .docstring'), 'python');
+  await page.getByRole('link', { name: 'The manual' }).first().click();
+  await page.waitForURL(`${root}docs/learning/python.html`);
 });
 
 visit('the reference of TypeScript describes a method', 'docs/reference.html', async (page) => {
   await follow(page, 'funk-cluster');
   await page.locator('.col-content a[href$=".Job.html"]').first().click();
   await see(page.locator('section:has(> #step) .tsd-comment'), 'typescript');
+  await page.getByRole('link', { name: 'The manual' }).first().click();
+  await page.waitForURL(`${root}docs/learning/typescript.html`);
 });
 
 visit('the reference of Rust lists its types', 'docs/reference.html', async (page) => {

@@ -1,4 +1,4 @@
-"""Prints each link of the built site whose file or anchor is missing.
+"""Prints each link of the built site whose file or anchor is missing, and each page of an SDK's reference without a link to the manual.
 
 .ci/links checks the Markdown as GitHub shows it, but mdBook makes its own anchors. Rustdoc checks the links on its own pages.
 
@@ -25,7 +25,11 @@ def anchors(page: Path) -> set[str]:
 
 
 def broken_links(site: Path, page: Path) -> Iterator[str]:
-    for link in sorted(set(LINK.findall(INLINE_SCRIPT.sub("", page.read_text(encoding="utf-8"))))):
+    links = sorted(set(LINK.findall(INLINE_SCRIPT.sub("", page.read_text(encoding="utf-8")))))
+    # A page without links only redirects.
+    if links and page.is_relative_to(site / "api") and not any("../docs/" in link for link in links):
+        yield "no link leads back to the manual"
+    for link in links:
         url = urlsplit(html.unescape(link))
         if url.scheme:
             continue

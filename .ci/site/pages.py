@@ -91,7 +91,8 @@ def main(output: Path) -> None:
 
     write(Path("SUMMARY.md"), summary)
     (output / "book.toml").write_text(settings, encoding="utf-8")
-    shutil.copy(HERE / "manual.css", output)
+    for asset in ("manual.css", "search.js"):
+        shutil.copy(HERE / asset, output)
 
 
 if __name__ == "__main__":

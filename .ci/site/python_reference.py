@@ -71,7 +71,7 @@ def main(output: Path) -> int:
     if missing:
         return 1
 
-    render.configure(docformat="markdown", show_source=False)
+    render.configure(docformat="markdown", show_source=False, template_directory=Path(__file__).with_name("templates"))
     (output / PACKAGE).mkdir(parents=True, exist_ok=True)
     for name, module in modules.items():
         (output / f"{name.replace('.', '/')}.html").write_text(render.html_module(module, modules), encoding="utf-8")
