@@ -14,6 +14,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+INSTALL_COMMANDS = {"python": "pip install funk-cluster fastapi uvicorn", "typescript": "npm install funk-cluster express@5"}
 
 
 def replace(path: Path, old: str, new: str) -> None:
@@ -50,7 +51,7 @@ def add_metadata(copy: Path, url: str) -> None:
 
 
 def rewrite_readmes(copy: Path, url: str) -> None:
-    """The repository's README is about a clone. The crates get its introduction and its service."""
+    """The repository's README is about a clone. The crates get its introduction and its service, and each SDK the start of its tutorial."""
     version = tomllib.loads((copy / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     files = f"{url}/blob/v{version}/"
     readme = copy / "README.md"
@@ -60,8 +61,15 @@ def rewrite_readmes(copy: Path, url: str) -> None:
     text = "\n\n".join([*introduction, re.sub(r" +#.*", "", manifest), program, "See [the manual](docs/README.md).\n"])
     readme.write_text(text.replace("](docs/", f"]({files}docs/"))
     replace(readme, 'path = "../funk/cluster"', f'version = "{version}"')
-    for sdk in ("python", "typescript"):
+    for sdk, install in INSTALL_COMMANDS.items():
+        tutorial = (copy / f"docs/learning/{sdk}.md").read_text().partition("## Quick start")[2]
+        _, counter, start = re.findall(r"```\w+\n.*?\n```", tutorial, re.DOTALL)[:3]
+        replace(copy / "sdk" / sdk / "README.md", "\nLicensed", f"\n```sh\n{install}\n```\n\n{counter}\n\n{start}\n\nLicensed")
         replace(copy / "sdk" / sdk / "README.md", "](../../", f"]({files}")
+    for page in (readme, *copy.glob("sdk/*/README.md")):
+        page.write_text(re.sub(r"From the root of the repository.*\n\n", "", page.read_text()))
+        if link := re.search(r"\]\((?!https?:)(.*?)\)", page.read_text()):
+            sys.exit(f"{page}: the link to {link[1]} would be broken on a registry's page: update {__file__}")
 
 
 def main() -> None:

@@ -71,7 +71,7 @@ export class Cluster {
     const child = spawn(native.findProgram() ?? 'funk', parameters, { cwd, env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
     let logs = '';
     child.stderr.setEncoding('utf8').on('data', (chunk: string) => (logs = (logs + chunk).slice(-MAX_LOG_CHARACTERS)));
-    child.on('error', (error) => (logs += `${error.message}; ${native.INSTALL_HINT}`));
+    child.on('error', (error) => (logs += native.explain(error, cwd)));
     const closed = new Promise<void>((resolve) => child.on('close', () => resolve()));
     const terminate = () => child.kill();
     process.on('exit', terminate);
