@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 from . import _running, _wire
 from ._codec import Codec, load
 from ._errors import CutOff, GiveUp, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._mutex import Mutex
 from ._replay import Replay
 from ._session import Session, Suspended
 from ._tasks import start_thread
@@ -75,16 +76,18 @@ class Attempt:
         self._open = self._pending = 0
         self._steps: set[str] = set()
         self._wait: str | None = None
-        # Who has the transaction for itself.
-        self._holder: object = None
+        # Who has the transaction for itself. Not fair, so that a step whose action awaits nothing overlaps no other.
+        self._transaction = Mutex(is_fair=False)
+        # Steps ask for their retries one at a time. Otherwise, of many steps some would always be asking, and the attempt could not end.
+        self._asking = Mutex(is_fair=True)
         # The steps whose actions are running.
         self._running: set[str] = set()
         # The steps that have lost a race but still run. The job has the transaction again, so their outcomes are dropped.
         self._lost: set[str] = set()
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
-        # When each of the errors occurred that are about to be raised.
-        self._raising: list[float] = []
+        # When each of the errors occurred that are about to be raised. The future completes once its error is the earliest.
+        self._raising: dict[Future[None], float] = {}
         # The steps whose cancellation needs no record: those of a race, and those that have an error.
         self._recorded: set[str] = set()
         self._replay = Replay()
@@ -128,27 +131,23 @@ class Attempt:
         task.add_done_callback(_retrieve)
         return await asyncio.shield(task)
 
+    def _has_turn(self) -> bool:
+        return (own := _turn.get()) is not None and own is self._transaction.holder
+
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Keeps other branches from ending the transaction."""
-        if self._holder is not None and self._holder is _turn.get():
+        if self._has_turn():
             yield
             return
-        own = object()
-
-        def take() -> bool:
-            with self._lock:
-                self._holder = self._holder or own
-                return self._holder is own
-
-        await self._until(take)
-        token = _turn.set(own)
+        token = _turn.set(own := object())
         try:
+            await self.beside(self._transaction.acquire(own))
             yield
         finally:
             _turn.reset(token)
-            self._holder = None
             self._turns += 1
+            self._transaction.release(own)
             self._notify()
 
     def abort(self, error: BaseException) -> NoReturn:
@@ -220,7 +219,7 @@ class Attempt:
             siblings.pop()
             self._notify(opened=-bool(siblings))
 
-    async def _idle(self, is_due: Callable[[], bool] = bool) -> None:
+    async def _idle(self, since: float, is_due: Callable[[], bool] = bool) -> None:
         """Returns when a pending operation should ask again. Ends the attempt if all are pending."""
         is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._task
 
@@ -231,7 +230,7 @@ class Attempt:
 
         self._notify(pending=1)
         try:
-            deadline = time.monotonic() + POLL_INTERVAL
+            deadline = since + POLL_INTERVAL
             while not (self.error or self._session.is_waiting):
                 changed = self._next_change()
                 if is_idle():
@@ -260,7 +259,7 @@ class Attempt:
         await self.beside(_pause(SETTLING_TIME))
 
     async def step(self, name: str, action: Action, model: Any, policy: Mapping[str, str] | None = None, *, is_update: bool = False) -> Any:
-        if self._holder is None and not self.error and self._session.is_settled and (data := self._replay.take_result(name)) is not None:
+        if self._transaction.holder is None and not self.error and self._session.is_settled and (data := self._replay.take_result(name)) is not None:
             self._active_at = time.monotonic()
             return self.decode(model, data)
         with self._opened():
@@ -274,8 +273,7 @@ class Attempt:
                 self._steps.add(name)
             try:
                 async with self.turn() if is_update else nullcontext():
-                    while (data := await self._try(name, path, action, model, policy, is_update)) is None:
-                        await self._idle()
+                    data = await self._try(name, path, action, model, policy, is_update)
                 self._replay.note_ended("steps", name)
                 return self.decode(model, data)
             except (Exception, asyncio.CancelledError) as error:
@@ -289,9 +287,9 @@ class Attempt:
                 self._lost.discard(name)
                 self._recorded.discard(name)
 
-    async def _try(self, name: str, path: str, action: Action, model: Any, policy: Mapping[str, str] | None, is_update: bool) -> bytes | None:
-        """Returns None while the step waits for its retry."""
+    async def _try(self, name: str, path: str, action: Action, model: Any, policy: Mapping[str, str] | None, is_update: bool) -> bytes:
         session = self._session
+        begin = path + "?errors=true" * session.has_workflows
         is_exclusive = is_update and _nested.get() is None
 
         def others() -> int:
@@ -302,7 +300,9 @@ class Attempt:
                 # Another branch may have had the turn when this step was called.
                 if session.is_settled and (data := self._replay.take_result(name)) is not None:
                     return data
-                reply = await self._commit("POST", path + "?errors=true" * session.has_workflows)
+                reply = await self._commit("POST", begin)
+            while reply["status"] == PENDING:
+                reply = await self._ask_again(begin)
             if reply["status"] != NOT_STORED:
                 break
             if name in self._lost:
@@ -330,7 +330,23 @@ class Attempt:
         if reply["status"] == FAILED:
             self._recorded.add(name)
             raise await self._stored_error(body_of(reply))
-        return None if reply["status"] == PENDING else body_of(reply)
+        return body_of(reply)
+
+    async def _ask_again(self, path: str) -> Reply:
+        """Asks, after a pause, whether the retry of a step is due."""
+        own, since = object(), time.monotonic()
+        try:
+            # The step that is asking may need the turn.
+            if not self._has_turn():
+                self._notify(pending=1)
+                try:
+                    await self.beside(self._asking.acquire(own))
+                finally:
+                    self._notify(pending=-1)
+            await self._idle(since)
+            return await self._commit("POST", path)
+        finally:
+            self._asking.release(own)
 
     async def _stored_error(self, stored: bytes) -> Exception:
         with self._or_abort(), self._session.reading():
@@ -343,17 +359,28 @@ class Attempt:
 
     async def _await_earlier(self, at: float) -> None:
         """Holds an error back until other branches have got their stored results, and their errors from before this time."""
-        self._raising.append(at)
+        own: Future[None] = Future()
+        with self._lock:
+            self._raising[own] = at
         try:
             # Other branches cannot run while an update has the turn.
             while _turn.get() is None and self._open > 1:
+                if not own.done() and self._earliest_error() is not own:
+                    await self.beside(_pause(60, own))
                 turns = self._turns
                 await self._settle()
-                if turns == self._turns and self._holder is None and at == min(self._raising):
+                if turns == self._turns and self._transaction.is_unused and self._earliest_error() is own:
                     break
         finally:
-            self._raising.remove(at)
-            self._turns += 1
+            with self._lock:
+                del self._raising[own]
+                self._turns += 1
+                if (earliest := self._earliest_error()) and not earliest.done():
+                    earliest.set_result(None)
+
+    def _earliest_error(self) -> Future[None] | None:
+        with self._lock:
+            return min(self._raising, key=self._raising.__getitem__, default=None)
 
     async def _fail(self, name: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
         """Discards the changes of an action, and reports its error. Returns whether the policy retries the step."""
@@ -392,7 +419,7 @@ class Attempt:
                 if self._wait is not None:
                     advice = "use race() for the first of them, or wait for one after the other"
                     raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
-                if self._holder is None and session.is_settled and (replayed := self._replay.take_wait(resource, name)):
+                if self._transaction.holder is None and session.is_settled and (replayed := self._replay.take_wait(resource, name)):
                     self._replay.note_ended(resource, name)
                     return replayed
                 self._wait = name
@@ -402,7 +429,7 @@ class Attempt:
                     await self._commit("POST", "/commit")
                 is_due = None
                 while (reply := await self._commit("POST", path, body))["status"] == PENDING:
-                    await self._idle(is_due := is_due or start())
+                    await self._idle(time.monotonic(), is_due := is_due or start())
             except asyncio.CancelledError:
                 # The proxy may have counted an event that this wait has not returned.
                 self._replay.stop()

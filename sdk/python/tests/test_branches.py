@@ -1,0 +1,70 @@
+"""Jobs with many parallel steps. A scripted proxy lets these tests count work instead of measuring time."""
+
+import asyncio
+from collections import Counter
+from typing import Any
+
+import pytest
+from funk_cluster import _attempt, _wire
+from funk_cluster._attempt import NOT_STORED, PENDING, Attempt, Reply
+from funk_cluster._mutex import Mutex
+from funk_cluster._session import Session, Suspended
+
+BRANCHES = 50
+ROUND_TRIP = 0.001
+
+
+def run_branches(monkeypatch: pytest.MonkeyPatch, status: int, action: _attempt.Action) -> list[Any]:
+    """The outcome of each step. Fails a step once the pauses or the requests are out of proportion to the branches."""
+    counts: Counter[str] = Counter()
+    perform = _wire._aperform
+
+    def count(work: str) -> None:
+        counts[work] += 1
+        assert counts[work] < 20 * BRANCHES, f"too many {work}"
+
+    async def pause(step: _wire.Step) -> object:
+        count("pauses")
+        return await perform(step)
+
+    async def respond(*_: object) -> Reply:
+        count("requests")
+        await asyncio.sleep(ROUND_TRIP)
+        return {"status": status, "text": "id"}
+
+    monkeypatch.setattr(_wire, "_aperform", pause)
+    monkeypatch.setattr(Attempt, "_run", respond)
+    session = Session("key", 1, f"http://127.0.0.1:1/f0000002{'0' * 24}")
+    session.has_workflows = True
+    attempt = Attempt(session)
+
+    async def gather() -> list[Any]:
+        return await asyncio.gather(*(attempt.step(f"step-{number}", action, str) for number in range(BRANCHES)), return_exceptions=True)
+
+    outcomes = asyncio.run(gather())
+    assert attempt.error is None
+    return outcomes
+
+
+def test_a_step_does_not_wake_all_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_branches(monkeypatch, NOT_STORED, str) == ["id"] * BRANCHES
+
+
+def test_an_error_does_not_wake_all_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert {type(outcome) for outcome in run_branches(monkeypatch, NOT_STORED, int)} == {ValueError}
+
+
+def test_an_attempt_ends_although_asking_for_all_retries_outlasts_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_attempt, "POLL_INTERVAL", ROUND_TRIP)
+    monkeypatch.setattr(_attempt, "BRANCH_TIME", 0)
+    assert {type(outcome) for outcome in run_branches(monkeypatch, PENDING, str)} == {Suspended}
+
+
+def test_a_waiter_that_is_cancelled_after_its_wake_up_wakes_the_next() -> None:
+    mutex = Mutex(is_fair=True)
+    _, _, last = (next(mutex.acquire(owner), None) for owner in range(3))
+    assert isinstance(last, _wire.Pause) and last.until
+    mutex.release(0)
+    assert not last.until.done()
+    mutex.release(1)
+    assert last.until.done()
