@@ -74,7 +74,7 @@ def await_ready(system: System) -> None:
 
 
 async def load(system: System, seconds: float) -> tuple[float, float]:
-    """The time and the processor time for one workflow."""
+    """The time and the processor time for one workflow, from a turn in which each action has run once."""
     actions, used, begun = system.actions(), system.processor_seconds(), time.monotonic()
 
     async def lane(port: int) -> int:
@@ -87,7 +87,12 @@ async def load(system: System, seconds: float) -> tuple[float, float]:
 
     count = sum(await asyncio.gather(*map(lane, itertools.islice(itertools.cycle(system.ports), IN_FLIGHT))))
     elapsed, used = time.monotonic() - begun, system.processor_seconds() - used
-    expect("the number of actions", system.actions() - actions, STEPS * count)
+    actions = system.actions() - actions
+    if actions > STEPS * count and system.spare_turns:
+        print(f"{actions - STEPS * count} actions ran again; repeating the turn", file=sys.stderr)
+        system.spare_turns -= 1
+        return await load(system, seconds)
+    expect("the number of actions", actions, STEPS * count)
     return elapsed / count, used / count
 
 

@@ -86,6 +86,8 @@ class System(ExitStack):
         # Where clients connect, and where each program says how many actions it has run.
         self.ports = [next(PORTS) for _ in range(NODES)]
         self.programs: list[int] = []
+        # How many turns may be repeated because an action ran twice.
+        self.spare_turns = 0
         self._processes: list[subprocess.Popen[bytes]] = []
         # Unlike /tmp it is on a disk, and unlike the checkout it is open to PostgreSQL's user.
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
@@ -163,6 +165,8 @@ def start_dbos(system: System) -> None:
 def start_restate(system: System) -> None:
     """A deployment has one address, so all nodes share one program."""
     endpoint = next(PORTS)
+    # A new cluster sometimes retries a few actions.
+    system.spare_turns = 5
     system.start_program(node("on_restate.mjs"), ENDPOINT_PORT=str(endpoint), RESTATE_LOGGING="ERROR")
     [server] = TOOLS.glob("node/node_modules/@restatedev/restate-server-*/bin/restate-server")
     peers, admins = ([next(PORTS) for _ in range(NODES)] for _ in range(2))

@@ -27,6 +27,9 @@ static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
 static LAST_EVENT: AtomicU64 = AtomicU64::new(0);
 static WOKEN: Notify = Notify::const_new();
 
+#[derive(Default, Serialize, Deserialize)]
+struct Flow {}
+
 #[derive(Serialize, Deserialize)]
 struct Wake(u64);
 
@@ -35,7 +38,7 @@ impl Message for Wake {
 }
 
 /// Its key is the number of its steps.
-async fn add_up(job: Job<()>) -> Result<(), BoxError> {
+async fn add_up(job: Job<Flow>) -> Result<(), BoxError> {
     ATTEMPTS.fetch_add(1, Relaxed);
     for number in 0..str::from_utf8(job.key())?.parse::<u64>()? {
         let action = |_| async move {
@@ -51,10 +54,10 @@ async fn add_up(job: Job<()>) -> Result<(), BoxError> {
     }
 }
 
-fn kind() -> Kind<()> {
+fn kind() -> Kind<Flow> {
     Kind::new("flow")
         .job("long", add_up)
-        .on(async |mut flow: Entity<()>, Wake(event)| {
+        .on(async |mut flow: Entity<Flow>, Wake(event)| {
             flow.ensure_job("long");
             flow.send_event("long", "wake", &event).await
         })
