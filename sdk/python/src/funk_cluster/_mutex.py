@@ -27,7 +27,8 @@ class Mutex:
                     self.holder = owner
                     self._waiters.pop(owner, None)
                     return
-                self._waiters[owner] = released = Future()
+                released: Future[None] = Future()
+                self._waiters[owner] = released
             yield Pause(60, released)
 
     def release(self, owner: object) -> None:
