@@ -121,6 +121,8 @@ def paths() -> Iterator[list[str]]:
 def test_queued_saves_take_one_request_each_and_fail_alone(key: str, paths: list[str]) -> None:
     async def save(number: int) -> None:
         async with transaction(key) as room:
+            # Lets the others queue. A request does not yield if its response is already there.
+            await asyncio.sleep(0)
             room.log("saves", int).append(number)
             for item in "abc" * (number == 5):
                 room.map("too-large", bytes).put(item, bytes(400_000))
@@ -168,6 +170,7 @@ def test_queued_updates_lose_nothing_when_one_is_cancelled(key: str, pipelined: 
 
     async def add(number: int) -> None:
         async with transaction(key, pipelined=pipelined) as counter:
+            await asyncio.sleep(0)
             counter.set(await counter.get(int) + 1)
             if number == 3:
                 # By then this transaction has asked the proxy to begin the next.
