@@ -122,6 +122,8 @@ class Pod:
 
         programs = Path(shutil.which(words[0]) or words[0]).parent
         image = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", sys.base_prefix, sys.prefix, str(CHECKOUT), str(programs)}
+        # Some builds of Node and Python keep their shared libraries beside the folder of their programs.
+        image.add(str(programs.with_name("lib")))
         image.add(os.path.abspath(os.environ.get("CARGO_TARGET_DIR", CHECKOUT)))
         mounts = [(Path(path), path, True) for path in sorted(image) if Path(path).exists()] + [(self.place / "etc", "/etc", True)]
         for mount in container.get("volumeMounts", []):
