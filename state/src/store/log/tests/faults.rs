@@ -153,6 +153,36 @@ fn d6_a_copy_that_spans_checkpoints_is_exact_or_rejected_at_once() {
     assert!(rejected > 0);
 }
 
+#[test]
+fn d6_a_copy_is_rejected_even_if_only_rows_that_no_start_reads_are_torn() {
+    let disk = SimDisk::new();
+    let replica = Replica::open(&disk).unwrap();
+    let write = |numbers: std::ops::Range<u64>, byte: Option<u8>| {
+        let value = byte.map(|byte| vec![byte; 10_000]);
+        replica.put(numbers.map(|n| (format!("row {n:03}").into(), value.clone())));
+        replica.checkpoint().unwrap();
+    };
+    // Free the beginning of the file, so that the roots move there and are copied before the rows.
+    write(0..30, Some(1));
+    write(30..90, Some(1));
+    write(0..30, None);
+    (0..3).for_each(|byte| write(0..1, Some(byte)));
+    let (first, expected) = (disk.look(FILE).unwrap(), replica.content().unwrap());
+    (2..5).for_each(|byte| write(35..85, Some(byte)));
+    let later = disk.look(FILE).unwrap();
+
+    let mut rejected = 0;
+    for copied in (4_096..first.len().min(later.len())).step_by(16 * 4_096) {
+        let copy = SimDisk::new();
+        copy.put(FILE, &[&first[..copied], &later[copied..]].concat());
+        match Replica::open(&copy) {
+            Ok(replica) => assert!(replica.content().unwrap() == expected, "at {copied}"),
+            Err(_) => rejected += 1,
+        }
+    }
+    assert!(rejected > 0);
+}
+
 #[derive(Debug, Default)]
 struct Counts {
     read: AtomicU64,
