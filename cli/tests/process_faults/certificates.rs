@@ -1,7 +1,7 @@
 //! Whoever has no certificate of the cluster's authority for the name that he claims stays out, and it is said why.
 //!
 //! What the program refuses to send at all, a claim to a name that the certificate does not stand for, is sent by other
-//! means in `core-tests/tests/quic/refusals.rs`.
+//! means in `testing/core-tests/tests/quic/refusals.rs`.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

@@ -227,7 +227,7 @@ fn check(layers: Layers, source: &Path) -> (Vec<String>, BTreeSet<&'static str>)
 fn modules_use_only_the_layers_below_them() {
     let (violations, checked) = check(
         LAYERS,
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src"),
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/src"),
     );
     assert!(violations.is_empty(), "{violations:#?}");
     for (module, _) in LAYERS {
@@ -249,7 +249,7 @@ fn the_engine_of_entities_is_pure_and_below_their_api() {
         "SystemTime",
         "Cluster",
     ];
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../state/src");
     let (violations, checked) = check(STATE_LAYERS, &source);
     assert!(violations.is_empty(), "{violations:#?}");
     assert!(checked.contains("engine") && checked.contains("shell"));
@@ -351,7 +351,7 @@ fn cyclic(mut graph: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTr
 
 #[test]
 fn the_parts_of_the_entities_shell_use_only_those_below_them() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../state/src");
     let graph = dependencies(&source, Path::new("shell"));
     assert!(graph["transaction"].contains("records"));
     let rank = |part: &str| {
@@ -366,7 +366,7 @@ fn the_parts_of_the_entities_shell_use_only_those_below_them() {
 
 #[test]
 fn the_modules_of_the_entities_shell_import_each_other_without_a_cycle() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../state/src");
     let files = product_files(&source, Path::new("shell"));
     for folder in BTreeSet::from_iter(files.iter().filter_map(|file| file.parent())) {
         let graph = dependencies(&source, folder);
@@ -378,7 +378,7 @@ fn the_modules_of_the_entities_shell_import_each_other_without_a_cycle() {
 
 #[test]
 fn the_modules_of_the_proxys_state_use_each_other_without_a_cycle() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proxy/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proxy/src");
     let graph = dependencies(&source, Path::new("state"));
     // Only by a method: the listener imports nothing from that file.
     assert!(graph["listener"].contains("calls"));
