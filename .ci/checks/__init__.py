@@ -1,0 +1,1 @@
+"""The project's checks. `table` lists them, and `.ci/run` and `.ci/full` run them."""

@@ -1,0 +1,1 @@
+"""Pauses, kills, overload and bursts on default settings."""

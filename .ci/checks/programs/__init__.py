@@ -1,0 +1,1 @@
+"""Checks that run real programs behind proxies."""

@@ -1,0 +1,1 @@
+"""Checks of the SDKs for Python and TypeScript."""

@@ -1,0 +1,1 @@
+"""Builds and checks the manual and its site."""
