@@ -9,6 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::fleet::Fleet;
 use crate::load::{Load, judge};
+use crate::settings::seed;
 use crate::test_dir::TestDir;
 
 const NODES: usize = 3;
@@ -35,11 +36,11 @@ fn a_flood_of_garbage_costs_no_call() {
     let targets: Vec<_> = (0..NODES).map(|node| fleet.address(node)).collect();
     let load = Load::start(&test_dir, &fleet, None);
     load.wait_answers(1, "before the flood");
-    let over = AtomicBool::new(false);
+    let (over, seed) = (AtomicBool::new(false), seed());
     let sent = std::thread::scope(|scope| {
         // Also if the load fails: the thread is waited for.
         let _end = SetWhenDropped(&over);
-        let flood = scope.spawn(|| flood(&targets, &over));
+        let flood = scope.spawn(|| flood(&targets, &over, seed));
         load.wait_answers(ANSWERS, "in the flood");
         over.store(true, Ordering::Relaxed);
         flood.join().expect("sending to loopback does not panic")
@@ -58,9 +59,9 @@ impl Drop for SetWhenDropped<'_> {
     }
 }
 
-fn flood(targets: &[SocketAddr], over: &AtomicBool) -> usize {
+fn flood(targets: &[SocketAddr], over: &AtomicBool, seed: u64) -> usize {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has ports");
-    let mut random = ChaCha8Rng::seed_from_u64(1);
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut sent = 0;
     while sent < MOST && !over.load(Ordering::Relaxed) {
         for _ in 0..BURST {

@@ -19,7 +19,7 @@ use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
 use crate::process::Process;
 use crate::replicas::wait_for_all;
-use crate::settings::number;
+use crate::settings::{number, seed};
 use crate::test_dir::TestDir;
 
 const NODES: usize = 5;
@@ -185,8 +185,7 @@ fn inspect(test_dir: &TestDir) -> usize {
 fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let kills: u32 = number("FUNK_KILLS", KILLS);
     let bound = Duration::from_secs(number("FUNK_KILL_SECONDS", SECONDS));
-    let seed: u64 = number("FUNK_KILL_SEED", rand::random());
-    println!("kill loop: FUNK_KILL_SEED={seed} kills the same nodes");
+    let seed = seed();
     let test_dir = TestDir::new("kill-loop");
     let mut fleet = Fleet::new(&test_dir, NODES, None).durable(SHARDS);
     fleet.start_all();

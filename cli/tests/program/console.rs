@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use funk_harness::browser::{Page, browser, line_with, word_with};
 use funk_harness::process::Running;
+use funk_harness::settings::seed;
 use serde_json::Value;
 
 use crate::common::{Scratch, heavy};
@@ -79,6 +80,7 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
     let scratch = Scratch::new("console");
     let mut demo = Command::new(env!("CARGO_BIN_EXE_funk"));
     demo.args(["demo", "--console", "0", "--rate", "200"])
+        .args(["--seed", &seed().to_string()])
         .env("XDG_DATA_HOME", scratch.path());
     let mut demo = Running(demo.stdout(Stdio::piped()).spawn().unwrap());
     let says =
@@ -159,6 +161,7 @@ impl Demo {
     fn start(scratch: &Scratch, nodes: &str) -> Self {
         let mut command =
             scratch.command(&["demo", "--console", "0", "--rate", "200", "--nodes", nodes]);
+        command.args(["--seed", &seed().to_string()]);
         let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
         let line = line_with(process.0.stdout.take().unwrap(), "http://").unwrap();
         let host = word_with(&line, "http://").split('/').nth(2).unwrap();

@@ -1,4 +1,4 @@
-//! Numbers that the environment may set: the long forms of tests that are short by default.
+//! Numbers that the environment may set: seeds, and the long forms of tests that are short by default.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -11,4 +11,11 @@ pub fn number<T: FromStr + Display>(variable: &str, usual: T) -> T {
         }),
         Err(_) => usual,
     }
+}
+
+/// The seed of a test's random choices. It is fixed, so that the result depends only on the code, unless `FUNK_FIRST_SEED` is set.
+pub fn seed() -> u64 {
+    let seed = number("FUNK_FIRST_SEED", 1);
+    println!("FUNK_FIRST_SEED={seed} repeats the random choices of this test");
+    seed
 }

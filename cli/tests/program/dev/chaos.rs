@@ -1,5 +1,6 @@
 //! `--test` and `--chaos`.
 
+use funk_harness::settings::seed;
 use serde_json::Value;
 
 use super::{Project, SERVER, event, exits};
@@ -18,10 +19,13 @@ fn a_durable_counter_passes_and_the_same_faults_catch_one_in_memory() {
     let Some(project) = Project::new("dev-chaos") else {
         return;
     };
+    let seed = seed().to_string();
     let durable = project.spawn(
         &[
             "--json",
             "--chaos",
+            "--seed",
+            &seed,
             "--test",
             "python3 count.py /durable/ann",
         ],
