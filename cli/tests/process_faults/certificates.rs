@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use funk::ids::NodeId;
+use funk_harness::ports::free_address;
 use funk_quic::{Authority, PeerName, Validity};
 
 use crate::authority::authority;
@@ -53,7 +54,7 @@ fn read(folder: &Path, file: &str) -> String {
 fn is_refused(test_dir: &TestDir, fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
     let node = fleet.process(0);
     let from = node.stderr.count();
-    let address = test_dir.address();
+    let address = free_address();
     let stranger = fleet.spawn(STRANGER, address, Some(tls));
     let (to, from_whom) = (fleet.address(0).to_string(), address.to_string());
     let says = |process: &Process, from, about: &str| {
@@ -90,7 +91,7 @@ fn strangers_are_refused_and_both_sides_say_why() {
     let (certificate, key) = (&expired.certificate_pem, &expired.key_pem);
     let expired = folder_of_stranger(&test_dir, "expired", &tls, certificate, key);
     // Its own node refuses it before it says a word; that peers would, too, is tested in `transport-quic`.
-    let mut late = fleet.spawn(STRANGER, test_dir.address(), Some(&expired));
+    let mut late = fleet.spawn(STRANGER, free_address(), Some(&expired));
     let (status, said) = (late.wait(), late.stderr.lines().join("\n"));
     assert!(!status.success());
     assert!(
@@ -100,7 +101,7 @@ fn strangers_are_refused_and_both_sides_say_why() {
 
     let (certificate, key) = (read(&tls, "n2.pem"), read(&tls, "n2.key"));
     let stolen = folder_of_stranger(&test_dir, "stolen", &tls, &certificate, &key);
-    let mut thief = fleet.spawn(STRANGER, test_dir.address(), Some(&stolen));
+    let mut thief = fleet.spawn(STRANGER, free_address(), Some(&stolen));
     let (status, said) = (thief.wait(), thief.stderr.lines().join("\n"));
     assert!(!status.success());
     assert!(

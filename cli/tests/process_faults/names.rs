@@ -1,5 +1,6 @@
 //! Two processes under one name: never do both serve, and they do not take turns.
 
+use funk_harness::ports::free_address;
 use serde_json::Value;
 
 use crate::fleet::{Fleet, status};
@@ -36,7 +37,7 @@ fn of_two_under_one_name_one_serves() {
     fleet.wait_whole();
     let load = Load::start(&test_dir, &fleet, None);
     load.wait_answers(1, "before the second process");
-    let (first, second) = (fleet.address(TWICE), test_dir.address());
+    let (first, second) = (fleet.address(TWICE), free_address());
     let intruder = fleet.spawn(fleet.name(TWICE), second, None);
     let processes = [fleet.process(TWICE), &intruder];
     // Who of the two served, as often as that changed: one of them each time, for they are asked one after the other.

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use funk_harness::browser::{Page, browser, line_with, word_with};
+use funk_harness::ports::FixedPorts;
 use funk_harness::process::Running;
 use funk_harness::settings::seed;
 use serde_json::Value;
@@ -39,6 +40,7 @@ fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
     let Some((_browser, at)) = browser() else {
         return;
     };
+    let _ports = FixedPorts::Defaults.claim();
     let scratch = Scratch::new("console-goes-on");
     let start = |name: &str| {
         let mut node = scratch.node(&["--name", name, "--http", "0"]);

@@ -1,5 +1,6 @@
 //! What an operator does in a year, in one go: nobody names a peer, and each answer is checked.
 
+use funk_harness::ports::FixedPorts;
 use serde_json::Value;
 
 use crate::common::{Node, Scratch, until};
@@ -37,6 +38,7 @@ impl Operator<'_> {
 
 #[test]
 fn a_cluster_is_planned_changed_and_explained() {
+    let _ports = FixedPorts::Defaults.claim();
     let scratch = Scratch::new("walkthrough");
     let start = |name: &str| scratch.node(&["--name", name]);
     let mut nodes: Vec<Node> = ["n1", "n2", "n3", "n4", "n5"].map(start).into();
@@ -195,6 +197,7 @@ fn only_an_operators_certificate_gives_orders() {
 
 #[test]
 fn settings_come_from_flags_variables_and_a_file() {
+    let _ports = FixedPorts::Defaults.claim();
     let scratch = Scratch::new("settings");
     let file = scratch.join("node.toml");
     std::fs::write(

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use funk_harness::Signal;
 use funk_harness::examples::Nodes;
+use funk_harness::ports::FixedPorts;
 use funk_harness::process::{PATIENCE, Process, built};
 use funk_harness::program::{free, until};
 use funk_harness::test_dir::TestDir;
@@ -105,6 +106,7 @@ fn a_deployed_node_reads_its_file_and_notifies_systemd() {
 
 #[test]
 fn a_bad_setting_is_named_and_has_its_exit_status() {
+    let _ports = FixedPorts::Defaults.claim();
     let dir = TestDir::new("app-settings");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = listener.local_addr().unwrap().to_string();

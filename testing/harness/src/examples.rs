@@ -1,7 +1,6 @@
 //! Nodes of an example as processes of their own, as users run them, and what all their answers must agree on.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use funk::{Client, MemberState, NodeId, Role};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 
 use crate::Signal;
+use crate::ports::{Claim, FixedPorts};
 use crate::process::{PATIENCE, Process, built};
 use crate::program::until;
 use crate::test_dir::TestDir;
@@ -32,8 +32,7 @@ pub struct Nodes {
     output: Vec<Transcript>,
     client: Option<Client>,
     test_dir: TestDir,
-    /// A lock, because all examples use the same ports.
-    _ports: File,
+    _ports: Claim,
 }
 
 /// The command that starts node `n` of an example of the package under test.
@@ -68,8 +67,7 @@ fn make_authority(data: &Path) -> Authority {
 impl Nodes {
     /// Waits until no other test runs an example. Starts no node.
     pub fn new(name: &str, command: impl Fn(u16) -> Command + Send + Sync + 'static) -> Self {
-        let ports = File::create(built("example-ports.lock")).unwrap();
-        ports.lock().unwrap();
+        let ports = FixedPorts::Defaults.claim();
         let test_dir = TestDir::new(name);
         Self {
             command: Box::new(command),

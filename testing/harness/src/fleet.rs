@@ -7,6 +7,7 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use super::ports::free_address;
 use super::process::{PATIENCE, Process, funk};
 use super::test_dir::TestDir;
 use crate::arguments;
@@ -62,7 +63,7 @@ pub struct Fleet<'a> {
 impl<'a> Fleet<'a> {
     /// Nodes `n1`, `n2`, and so on. None runs yet. Without `tls` they use the development authority.
     pub fn new(test_dir: &'a TestDir, size: usize, tls: Option<PathBuf>) -> Self {
-        let sites = (0..size).map(|_| Site::here(test_dir.address()));
+        let sites = (0..size).map(|_| Site::here(free_address()));
         Self::at(test_dir, sites, tls)
     }
 

@@ -24,6 +24,7 @@ pub mod browser;
 pub mod examples;
 pub mod fleet;
 pub mod load;
+pub mod ports;
 pub mod postgres_server;
 pub mod process;
 pub mod program;

@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::Signal;
+use crate::ports::free_address;
 use crate::process::Running;
 use crate::skip::skip;
-use crate::test_dir::free_address;
 
 pub const PASSWORD: &str = "s3cret-pw";
 /// Only a hang takes so long.

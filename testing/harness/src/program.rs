@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::ports::free_address;
 pub use crate::process::PATIENCE as HANG;
 use crate::process::{Process, funk};
-use crate::test_dir::{TestDir, free_address};
+use crate::test_dir::TestDir;
 
 /// Looks again and again until it is as it should be, where nothing tells when that is.
 #[track_caller]

@@ -1,17 +1,10 @@
-//! Where one test keeps its files, and the ports that it uses.
+//! Where one test keeps its files.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Directories and ports that this program has given out: its tests run side by side.
+/// Directories that this program has given out: its tests run side by side.
 static DIRS_TAKEN: AtomicU32 = AtomicU32::new(0);
-static PORTS_TAKEN: AtomicU32 = AtomicU32::new(0);
-
-/// Ports below those that systems give to clients: nobody takes a node's port while it is down.
-const PORTS: std::ops::Range<u16> = 12_000..32_000;
-/// Ports between those of two test programs that run at once, whose process ids are likely neighbours.
-const PORTS_EACH: u32 = 256;
 
 /// A folder that is kept if the test fails.
 pub struct TestDir {
@@ -59,11 +52,6 @@ impl TestDir {
     pub fn number(&self) -> u32 {
         self.processes.fetch_add(1, Ordering::Relaxed) + 1
     }
-
-    /// An address on this machine that nobody uses, another one each time.
-    pub fn address(&self) -> SocketAddr {
-        free_address()
-    }
 }
 
 impl Drop for TestDir {
@@ -74,17 +62,4 @@ impl Drop for TestDir {
             let _ = std::fs::remove_dir_all(&self.folder);
         }
     }
-}
-
-/// A loopback address whose port is free for UDP and TCP, and another one each time.
-pub fn free_address() -> SocketAddr {
-    for _ in PORTS {
-        let number = std::process::id() * PORTS_EACH + PORTS_TAKEN.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + (number % u32::from(PORTS.end - PORTS.start)) as u16;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
-    panic!("no port from {PORTS:?} is free");
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use axum::Router;
 use axum::extract::State;
-use funk_harness::test_dir::free_address;
+use funk_harness::ports::free_address;
 use http::Uri;
 use serde_json::Value;
 use tokio::runtime::Runtime;

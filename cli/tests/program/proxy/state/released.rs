@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use funk_harness::ports::{Claim, FixedPorts};
 use serde_json::{Value, json};
 
 use super::collections::respond_with;
@@ -35,6 +36,7 @@ struct Opened<'a> {
     http: String,
     requests: mpsc::Receiver<Handler>,
     _nodes: Vec<crate::common::Node>,
+    _ports: Option<Claim>,
 }
 
 impl<'a> Opened<'a> {
@@ -53,11 +55,13 @@ impl<'a> Opened<'a> {
             http,
             requests,
             _nodes: proxies.into_iter().map(forward).collect(),
+            _ports: None,
         }
     }
 
     /// Starts three proxies on the directories in `folder`, at the addresses that their logs name.
     fn directories(scratch: &'a Scratch, folder: &str, store: &str) -> Self {
+        let ports = FixedPorts::Released.claim();
         let start = |n: u16| {
             let dir = scratch.join(&format!("{folder}/n{n}"));
             let arguments = format!(
@@ -67,7 +71,10 @@ impl<'a> Opened<'a> {
             );
             Puppet::start(scratch, &arguments)
         };
-        Self::of(scratch, (1..=3).map(start).collect())
+        Self {
+            _ports: Some(ports),
+            ..Self::of(scratch, (1..=3).map(start).collect())
+        }
     }
 
     /// Loads `file` into an empty cluster with `funk state COMMAND`.
@@ -240,7 +247,6 @@ fn unpacked(archive: &str, name: &str) -> Scratch {
 
 #[test]
 fn the_collections_of_0335000a_open_from_each_store() {
-    // The other tests of released directories use the same ports, and hold this too.
     let (_heavy, scratch) = (
         heavy(),
         &unpacked(COLLECTIONS_OF_0335000A, "collections-0335000a"),

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use funk::NodeStatus;
+use funk_harness::ports::FixedPorts;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -153,7 +154,7 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
         );
     };
     let open = |folder: &str, store: &str| {
-        // The addresses that their logs name.
+        let _ports = FixedPorts::Released.claim();
         let addrs = [8201, 8202, 8203].map(|port| format!("127.0.0.1:{port}"));
         let proxies = Proxies {
             scratch,
