@@ -23,6 +23,7 @@ pub mod authority;
 pub mod browser;
 pub mod examples;
 pub mod fleet;
+pub mod http;
 pub mod load;
 pub mod ports;
 pub mod postgres_server;
