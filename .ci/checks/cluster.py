@@ -1,185 +1,192 @@
-"""Copies of a program behind proxies, with nginx as the load balancer in front of them."""
+"""The driver of clusters: proxies on the loopback interface, each with its own copy of a program."""
 
 import http.client
-import os
-import signal
-import socket
+import json
+import re
 import subprocess
-import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Self
 
-# Only a hang takes so many seconds.
-TIMEOUT = 120
-# Three nodes start the cluster, and one more can join it.
-NODES = 4
-
-Process = subprocess.Popen[bytes]
-
-
-class Failed(Exception):
-    """A check has failed."""
-
-
-def expect(holds: bool, failure: str) -> None:
-    if not holds:
-        raise Failed(failure)
-
-
-@dataclass
-class Response:
-    status: int
-    headers: http.client.HTTPMessage
-    text: str
-
-
-def request(port: int, target: str, headers: Sequence[str] = (), method: str = "GET") -> Response:
-    """Sends the target and the header lines exactly as they are."""
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT) as connection:
-        lines = [f"{method} {target} HTTP/1.1", "Host: 127.0.0.1", "Content-Length: 0", *headers, "", ""]
-        connection.sendall("\r\n".join(lines).encode())
-        response = http.client.HTTPResponse(connection)
-        response.begin()
-        return Response(response.status, response.headers, response.read().decode())
-
-
-def until(what: str, holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        try:
-            if holds():
-                return
-        except (OSError, http.client.HTTPException):
-            pass
-        time.sleep(0.1)
-    raise Failed(f"timed out waiting for {what}")
-
-
-def kill(process: Process) -> None:
-    """Kills its workers too."""
-    if process.returncode is None:
-        os.killpg(process.pid, signal.SIGKILL)
-
-
-def accepts(port: int) -> bool:
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT):
-        return True
-
-
-def free_ports() -> Iterator[int]:
-    """Ports below the ephemeral range, so that no client takes that of a process that restarts."""
-    for port in range(20_000 + os.getpid() % 100 * 100, 32_768):
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            try:
-                tcp.bind(("127.0.0.1", port))
-                udp.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        yield port
-
-
-PORTS = free_ports()
+from .client import accepts, request
+from .commands import Argument, Variables, expect
+from .processes import TIMEOUT, Command, Process, Processes, kill
 
 
 class Node:
-    """A proxy and its copy of the program."""
+    """A proxy and its copy of the program, and what an operator can see of them."""
 
-    program: Process
-    proxy: Process
-
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, cluster: Processes) -> None:
         self.name = name
-        self.peer_port, self.port, self.probe_port, self.program_port = (next(PORTS) for _ in range(4))
+        self.peer_port, self.port, self.probe_port, self.program_port = (cluster.port() for _ in range(4))
+        self.address = f"127.0.0.1:{self.peer_port}"
+        # A check can mount a disk above the data directory.
+        self.disk = cluster.folder / name
+        self.directory = self.disk / "node"
+        # One process for each start.
+        self.proxies = list[Process]()
+        self.programs = list[Process]()
+
+    @property
+    def proxy(self) -> Process:
+        return self.proxies[-1]
+
+    def probe(self, path: str) -> str | None:
+        """The body of a successful response from the port for operators."""
+        with suppress(OSError, http.client.HTTPException):
+            if (response := request(self.probe_port, path, timeout=30)).status == 200:
+                return response.text
+        return None
+
+    def metric(self, name: str) -> int:
+        """The sum over all labels, or 0 if the node does not respond."""
+        return int(sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)", self.probe("/metrics") or "", re.MULTILINE))))
+
+    def is_settled(self) -> bool:
+        return self.probe("/settledz") is not None
+
+    def serves(self) -> bool:
+        """Whether it is ready and settled, and owns shards."""
+        return self.probe("/readyz") is not None and self.is_settled() and self.metric("funk_shards_held") > 0
+
+    def leads(self) -> bool:
+        return bool(json.loads(self.probe("/status") or "{}").get("leader") == self.name)
+
+    def stored_bytes(self) -> int:
+        return self.metric("funk_entities_log_bytes")
+
+    def peak_bytes(self) -> int:
+        """The most memory that the proxy has taken in any of its runs."""
+        return max((proxy.peak_bytes() for proxy in self.proxies), default=0)
+
+    def files(self, pattern: str = "*") -> set[Path]:
+        return set(self.directory.glob(pattern))
+
+    def disk_bytes(self, pattern: str = "*") -> int:
+        """The size of these files, as `du` counts it."""
+        blocks = 0
+        for file in self.files(pattern):
+            with suppress(FileNotFoundError):
+                blocks += file.stat().st_blocks
+        return blocks * 512
 
 
-class Cluster:
-    """The program finds its port, its name and a folder that all copies share in PORT, NAME and SHARED."""
+def crash(*nodes: Node) -> None:
+    """Kills the proxies and the programs of these nodes at once."""
+    kill(*(proxy for node in nodes for proxy in node.proxies), *(program for node in nodes for program in node.programs))
 
-    def __init__(self, funk: str, program: Sequence[str], flags: Sequence[str], folder: Path, cleanup: ExitStack) -> None:
-        self.funk, self.program, self.flags, self.folder, self.cleanup = funk, program, flags, folder, cleanup
-        self.all = [Node(f"n{number + 1}") for number in range(NODES)]
-        self.nodes = self.all[:3]
-        self.start(self.nodes)
 
-    def spawn(self, log: str, command: Sequence[str], **variables: str) -> Process:
-        with open(self.folder / f"{log}.log", "w") as output:
-            process = subprocess.Popen(command, stdout=output, stderr=output, env={**os.environ, **variables}, process_group=0)
-        self.cleanup.callback(process.wait)
-        self.cleanup.callback(kill, process)
-        return process
+def as_flags(settings: Mapping[str, Argument]) -> list[str]:
+    return [word for name, value in settings.items() for word in (f"--{name}", str(value))]
 
-    def launch(self, nodes: Sequence[Node]) -> None:
-        proxies = " ".join(str(node.port) for node in self.nodes)
+
+class Cluster(Processes):
+    """Each start of a node uses the current `funk`, `program`, `flags` and `settings`.
+
+    The program gets the variables PORT, NAME, SHARED (a path for all copies) and PROXIES (the ports of all proxies). Without a program,
+    the check itself must serve each node's `program_port`.
+    """
+
+    def __init__(
+        self,
+        funk: Argument,
+        program: Command = (),
+        *flags: str,
+        environment: Variables | None = None,
+        timeout: float = TIMEOUT,
+        parent_folder: str | None = None,
+    ) -> None:
+        super().__init__(environment=environment, timeout=timeout, parent_folder=parent_folder)
+        self.funk, self.program, self.flags = funk, program, flags
+        self.nodes = list[Node]()
+        self.settings = {"bootstrap-expect": "3"}
+        # The development certificates are created there.
+        self.environment["XDG_DATA_HOME"] = self.folder
+
+    @classmethod
+    @contextmanager
+    def running(cls, funk: Argument, program: Command, *flags: str, env: Variables | None = None) -> Iterator[Self]:
+        """Runs three nodes, which have enough time to hand over their shards even on a busy machine."""
+        with cls(funk, program, *flags) as cluster:
+            cluster.environment.update(env or {})
+            cluster.settings["shutdown-timeout"] = str(TIMEOUT // 2)
+            cluster.start(*cluster.add(3))
+            yield cluster
+
+    def add(self, count: int = 1) -> list[Node]:
+        """Adds nodes without starting them."""
+        added = [Node(f"n{len(self.nodes) + number + 1}", self) for number in range(count)]
+        self.nodes += added
+        return added
+
+    def live(self) -> list[Node]:
+        """The nodes that the check has started, and not stopped since."""
+        return [node for node in self.nodes if node.proxies and not node.proxy.is_stopped]
+
+    def leader(self) -> Node:
+        return self.until("a leader", lambda: next(filter(Node.leads, self.live()), None))
+
+    def membership(self, node: Node) -> dict[str, Argument]:
+        """The settings by which the node finds the others."""
+        return {"name": node.name, "listen": node.address, "join": ",".join(seed.address for seed in self.nodes), **self.settings}
+
+    def settings_of(self, node: Node) -> dict[str, Argument]:
+        return self.membership(node) | {"data-dir": node.directory, "http": f"127.0.0.1:{node.port}", "node-http": f"127.0.0.1:{node.probe_port}"}
+
+    def spawn_node(self, node: Node) -> Process:
+        """A subclass can start something other than a proxy."""
+        upstream = f"http://127.0.0.1:{node.program_port}"
+        return self.spawn(node.name, [self.funk, "proxy", *as_flags(self.settings_of(node)), "--upstream", upstream, *self.flags])
+
+    def launch(self, *nodes: Node) -> None:
+        """Starts the programs and then the proxies, without waiting for the proxies."""
+        shared: Variables = {"SHARED": self.folder / "shared", "PROXIES": " ".join(str(node.port) for node in self.nodes)}
+        for node in nodes if self.program else ():
+            node.programs.append(self.spawn(f"{node.name}-program", self.program, {"PORT": str(node.program_port), "NAME": node.name, **shared}))
         for node in nodes:
-            variables = {"PORT": str(node.program_port), "NAME": node.name, "SHARED": str(self.folder / "shared")}
-            node.program = self.spawn(f"{node.name}-program", self.program, PROXIES=proxies, **variables)
-        seeds = ",".join(f"127.0.0.1:{node.peer_port}" for node in self.all[:3])
-        for node in nodes:
-            until(f"the program of {node.name}", lambda: accepts(node.program_port))
-            arguments = (
-                f"proxy --name {node.name} --listen 127.0.0.1:{node.peer_port} --join {seeds} --bootstrap-expect 3 "
-                f"--shutdown-timeout {TIMEOUT // 2} "
-                f"--http 127.0.0.1:{node.port} --node-http {node.probe_port} --upstream http://127.0.0.1:{node.program_port}"
-            )
-            command = [self.funk, *arguments.split(), "--data-dir", str(self.folder / node.name), *self.flags]
-            node.proxy = self.spawn(node.name, command, XDG_DATA_HOME=str(self.folder))
+            if self.program:
+                self.until(f"the program of {node.name}", lambda: accepts(node.program_port))
+            node.proxies.append(self.spawn_node(node))
 
-    def start(self, nodes: Sequence[Node]) -> None:
-        self.launch(nodes)
-        for node in nodes:
-            until(f"shards on {node.name}", lambda: "shards gained" in (self.folder / f"{node.name}.log").read_text())
-        until("a settled cluster", lambda: all(request(node.probe_port, "/settledz").status == 200 for node in self.nodes))
+    def await_serving(self, *nodes: Node) -> None:
+        self.until(f"{', '.join(node.name for node in nodes)} to serve", lambda: all(map(Node.serves, nodes)))
 
-    def join(self) -> None:
-        self.nodes = self.all
-        self.start(self.all[3:])
+    def start(self, *nodes: Node) -> None:
+        """Returns when these nodes serve, and the whole cluster has settled."""
+        self.launch(*nodes)
+        self.await_serving(*nodes)
+        self.until("a settled cluster", lambda: all(map(Node.is_settled, self.live())))
+
+    def stop(self, node: Node) -> None:
+        """Lets the proxy leave, and then kills the program, which loses its memory."""
+        status = node.proxy.stop(self.timeout)
+        expect(status == 0, f"{node.name} exited with status {status}")
+        crash(node)
 
     def restart(self, node: Node) -> None:
-        """Restarts the proxy and the program, which loses its memory."""
-        node.proxy.terminate()
-        status = node.proxy.wait(TIMEOUT)
-        expect(status == 0, f"{node.name} exited with {status}")
-        kill(node.program)
-        node.program.wait()
-        self.start([node])
+        self.stop(node)
+        self.start(node)
 
     def rolling_restart(self) -> None:
         for node in self.nodes:
             self.restart(node)
 
-    def nginx(self, upstream: str, location: str, protocol: str = "") -> int:
-        """Starts nginx with these directives for the upstream `backend` and for all paths, and returns its port."""
-        port = next(PORTS)
-        paths = "".join(f"{kind}_temp_path {kind}; " for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
-        configuration = self.folder / f"nginx-{port}.conf"
-        configuration.write_text(
-            f"daemon off; master_process off; pid nginx-{port}.pid; error_log stderr; events {{ worker_connections 1000; }} "
-            f"http {{ access_log off; {paths} keepalive_requests 1000000; upstream backend {{ {upstream} }} "
-            f"server {{ listen 127.0.0.1:{port} {protocol}; location / {{ {location} }} }} }}"
-        )
-        self.spawn(f"nginx-{port}", ["nginx", "-e", "stderr", "-p", str(self.folder), "-c", str(configuration)])
-        until("nginx", lambda: accepts(port))
-        return port
+    def contacts(self) -> Sequence[Node]:
+        """The nodes to which commands connect by default."""
+        return self.nodes
 
-    def balancer(self) -> int:
-        """Starts a load balancer that sends each request to the next proxy that runs, and returns its port."""
-        return self.nginx(
-            "".join(f"server 127.0.0.1:{node.port} max_fails=0; " for node in self.all),
-            "proxy_pass http://backend; proxy_http_version 1.1; proxy_buffering off; proxy_set_header Host $http_host; "
-            "proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection $http_connection;",
-        )
+    def command(self, *words: Argument, via: Node | None = None) -> Command:
+        """A command of `funk` that connects to the cluster. It needs the cluster's `environment`."""
+        return [self.funk, *words, "--connect", ",".join(node.address for node in ([via] if via else self.contacts()))]
 
+    def attempt(self, *words: Argument, via: Node | None = None, env: Variables | None = None) -> subprocess.CompletedProcess[str]:
+        """Runs a command of `funk` that may fail."""
+        variables = {**self.environment, **(env or {})}
+        return subprocess.run(self.command(*words, via=via), env=variables, capture_output=True, text=True, timeout=self.timeout, check=False)
 
-@contextmanager
-def running(funk: str, program: Sequence[str], *flags: str) -> Iterator[Cluster]:
-    """Runs a cluster of three nodes. After a failure it prints the end of each log."""
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
-        try:
-            yield Cluster(funk, program, flags, Path(folder), cleanup)
-        except Exception:
-            for log in sorted(Path(folder).glob("*.log")):
-                print(f"-- {log.name}", *log.read_text(errors="replace").splitlines()[-10:], sep="\n")
-            raise
+    def ask(self, *words: Argument) -> str:
+        """Runs a command of `funk` that must succeed, and returns its output."""
+        done = self.attempt(*words)
+        expect(done.returncode == 0, f"funk {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
+        return done.stdout

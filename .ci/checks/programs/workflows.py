@@ -11,27 +11,28 @@ import contextlib
 import http.server
 import itertools
 import os
-import signal
+import random
 import sys
-import tempfile
 import threading
-import uuid
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from cluster import TIMEOUT, Cluster, Failed, Node, expect, kill, request, until
-from workflow_scenarios import SCENARIOS
+from ..client import UNAVAILABLE, request
+from ..cluster import Cluster, Node, crash
+from ..commands import Failed, expect
+from ..processes import TIMEOUT, Process, until
+from ..seeds import seed_random
+from .workflow_scenarios import SCENARIOS
 
 # For so many attempts a program plays an older version of itself. That is more than a job may use up.
 OLD_ATTEMPTS = 5
+IDEMPOTENCY_KEYS = itertools.count()
 
 
 class Flow:
     """One run of a scenario, and the outside service as that sees it."""
 
     def __init__(self, name: str, stop_at: int | None = None) -> None:
-        self.name, self.scenario, self.stop_at, self.key = name, SCENARIOS[name], stop_at, f"{name}-{uuid.uuid4().hex[:8]}"
+        self.name, self.scenario, self.stop_at, self.key = name, SCENARIOS[name], stop_at, f"{name}-{random.getrandbits(32):08x}"
         self.changed = threading.Condition()
         self.points, self.is_stopped = 0, False
         # Each effect with its id. The service takes a repeated id for the same request.
@@ -67,11 +68,11 @@ class Flow:
             return None if not self.passes_point() or name == "reserve" else 402 if is_declined else 200
 
     def ask(self, cluster: Cluster, verb: str, name: str = "-") -> str:
-        headers, nodes, replies = [f"Idempotency-Key: {uuid.uuid4()}"], itertools.cycle(cluster.nodes), list[str]()
+        headers, nodes, replies = [f"Idempotency-Key: {next(IDEMPOTENCY_KEYS)}"], itertools.cycle(cluster.nodes), list[str]()
 
         def succeeds() -> bool:
             response = request(next(nodes).port, f"/flows/{self.key}/{self.name}/{verb}/{name}", headers, "GET" if verb == "result" else "POST")
-            expect(response.status in (200, 502, 503, 504), f"{self.key}: {verb} got {response.status} {response.text}")
+            expect(response.status in (200, *UNAVAILABLE), f"{self.key}: {verb} got {response.status} {response.text}")
             replies.append(response.text)
             return response.status == 200 and response.text != "running"
 
@@ -120,34 +121,11 @@ class Outside(http.server.BaseHTTPRequestHandler):
 
 
 class Embedded(Cluster):
-    """Copies of a Rust program, which need no proxy."""
+    """Copies of a Rust program, which needs no proxy. The program takes the place of `funk`."""
 
-    def launch(self, nodes: Sequence[Node]) -> None:
-        for node in nodes:
-            settings = {
-                "NAME": node.name,
-                "LISTEN": f"127.0.0.1:{node.peer_port}",
-                "JOIN": ",".join(f"127.0.0.1:{seed.peer_port}" for seed in self.nodes),
-                "BOOTSTRAP_EXPECT": "3",
-                "SHUTDOWN_TIMEOUT": str(TIMEOUT // 2),
-                "HTTP": f"127.0.0.1:{node.port}",
-                "NODE_HTTP": f"127.0.0.1:{node.probe_port}",
-                "DATA_DIR": str(self.folder / node.name),
-            }
-            variables = {f"FUNK_{name}": value for name, value in settings.items()}
-            node.program = node.proxy = self.spawn(node.name, self.program, XDG_DATA_HOME=str(self.folder), **variables)
-
-    def start(self, nodes: Sequence[Node]) -> None:
-        self.launch(nodes)
-        until("a settled cluster", lambda: all(request(node.probe_port, "/settledz").status == 200 for node in self.nodes))
-
-
-def crash(nodes: Sequence[Node]) -> None:
-    processes = [node.proxy for node in nodes] + [node.program for node in nodes]
-    for process in processes:
-        kill(process)
-    for process in processes:
-        process.wait()
+    def spawn_node(self, node: Node) -> Process:
+        variables = {f"FUNK_{name.upper().replace('-', '_')}": value for name, value in self.settings_of(node).items()}
+        return self.spawn(node.name, [self.funk, *self.flags], variables)
 
 
 def crash_at_each_point(cluster: Cluster, pool: ThreadPoolExecutor) -> None:
@@ -157,9 +135,9 @@ def crash_at_each_point(cluster: Cluster, pool: ThreadPoolExecutor) -> None:
     runs = pool.map(lambda flow: flow.run(cluster, 4, True), stopping)
     # A job that finds its signal at once passes fewer points.
     until("all jobs to stop", lambda: all(flow.is_stopped or (flow.points and flow.ask(cluster, "has") == "false") for flow in stopping))
-    crash(cluster.nodes)
+    crash(*cluster.nodes)
     crashed.set()
-    cluster.launch(cluster.nodes)
+    cluster.launch(*cluster.nodes)
     list(runs)
     print(f"{len(calm)} scenarios hold, also with a crash at each of {sum(flow.is_stopped for flow in stopping)} points")
 
@@ -177,8 +155,8 @@ def disturb_nodes(cluster: Cluster, pool: ThreadPoolExecutor) -> None:
     runs = pool.map(repeat, ["billing", "agent"] * 4)
     try:
         for node in cluster.nodes:
-            crash([node])
-            cluster.start([node])
+            crash(node)
+            cluster.start(node)
         cluster.rolling_restart()
     finally:
         is_over.set()
@@ -186,33 +164,40 @@ def disturb_nodes(cluster: Cluster, pool: ThreadPoolExecutor) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog=".ci/tool programs.workflows", description=__doc__)
     parser.add_argument("--funk", help="run the program behind this proxy")
     parser.add_argument("--chaos", action="store_true", help="then run billing flows and agents while each node is killed and restarted")
     parser.add_argument("program", nargs=argparse.REMAINDER)
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    if not options.program:
+        parser.error("the program is missing")
+    # The keys decide which node runs each job.
+    seed_random(default=0)
     service = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Outside)
     service.socket.listen(1024)
     threading.Thread(target=service.serve_forever, daemon=True).start()
     # A failover on a busy machine would disturb the runs that are to have no crash.
-    os.environ.update(OUTSIDE=str(service.server_port), FUNK_FAILOVER="3", FUNK_SHARDS="16")
-    # All stopped jobs run at once.
-    flags = ["--state", os.environ.get("FUNK_STATE", "log"), "--route", "/flows/{key} kind=flow", "--job-concurrency", "500", "--no-shedding", "--hang-timeout", "60"]
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
-        try:
-            cluster = (Cluster if options.funk else Embedded)(options.funk, options.program, flags, Path(folder), cleanup)
+    variables = {"OUTSIDE": str(service.server_port), "FUNK_FAILOVER": "3", "FUNK_SHARDS": "16"}
+    if store := os.environ.get("FUNK_STATE"):
+        variables["FUNK_STATE"] = store
+    if options.funk:
+        # All stopped jobs run at once.
+        flags = ["--state", store or "log", "--route", "/flows/{key} kind=flow", "--job-concurrency", "500", "--no-shedding", "--hang-timeout", "60"]
+        running = Cluster.running(options.funk, options.program, *flags, env=variables)
+    else:
+        running = Embedded.running(options.program[0], (), *options.program[1:], env=variables)
+    try:
+        with running as cluster:
             pool = ThreadPoolExecutor(500)
             crash_at_each_point(cluster, pool)
             if options.chaos:
                 disturb_nodes(cluster, pool)
-            return
-        except Failed as failure:
-            for log in sorted(Path(folder).glob("*.log")):
-                print(f"-- {log.name}", *log.read_text(errors="replace").splitlines()[-20:], sep="\n")
-            print(failure, flush=True)
-    # Without waiting for the other runs.
-    os._exit(1)
+    except (Failed, KeyboardInterrupt) as failure:
+        sys.stdout.flush()
+        print(f"FAILED: {str(failure) or 'interrupted'}", file=sys.stderr, flush=True)
+        # A normal exit would wait until the other runs have timed out.
+        os._exit(1)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,38 @@
+"""A temporary PostgreSQL server, with its default durability."""
+
+import glob
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from .commands import Failed, expect, succeeds
+from .processes import Processes
+
+
+def start_postgresql(processes: Processes) -> str:
+    """Starts a server that ends with the other processes, and returns its URL."""
+    initdb = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
+    if not initdb:
+        raise Failed("PostgreSQL is missing: install the package postgresql")
+    programs, data, port = Path(initdb).resolve().parent, processes.folder / "postgresql", str(processes.port())
+    data.mkdir()
+    # PostgreSQL refuses to run as root.
+    if user := "nobody" if os.getuid() == 0 else None:
+        shutil.chown(data, user)
+        processes.folder.chmod(0o711)
+    options = ["--no-sync", "--encoding=UTF8", "--username=funk", "--auth=trust"]
+    expect(processes.spawn("postgresql", [programs / "initdb", "-D", data, *options], cwd=data, user=user).wait() == 0, "initdb has failed")
+    server = processes.spawn("postgresql", [programs / "postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", ""], cwd=data, user=user)
+    # Its workers leave its process group. On this signal it ends them at once, and frees its shared memory.
+    server.kill_signal = signal.SIGQUIT
+    processes.until("PostgreSQL", lambda: succeeds(programs / "pg_isready", "-h", "127.0.0.1", "-p", port, "-U", "funk", "-d", "postgres"))
+    return f"postgresql://funk@127.0.0.1:{port}/postgres"
+
+
+@contextmanager
+def postgresql() -> Iterator[str]:
+    with Processes() as processes:
+        yield start_postgresql(processes)
