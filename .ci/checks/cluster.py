@@ -122,7 +122,7 @@ class Cluster(Processes):
 
     def live(self) -> list[Node]:
         """The nodes that the check has started, and not stopped since."""
-        return [node for node in self.nodes if node.proxies and not node.proxy.is_stopped]
+        return [node for node in self.nodes if node.proxies and node.proxy.is_watched]
 
     def leader(self) -> Node:
         return self.until("a leader", lambda: next(filter(Node.leads, self.live()), None))

@@ -9,7 +9,7 @@ from .commands import Failed
 
 # `funk dev` and the Rust tests take ports below this range. Linux gives those above it to clients, which could then take the port of a
 # process that restarts.
-PORTS = range(32_000, 32_768)
+PORTS = range(20_000, 32_768)
 _numbers = itertools.count(os.getpid())
 
 

@@ -43,13 +43,9 @@ class Process(subprocess.Popen[bytes]):
     """The leader of a process group, so that `kill` reaches its workers too."""
 
     kill_signal = signal.SIGKILL
-    # Whether the check has ended it, as opposed to an exit by itself.
-    is_stopped = False
+    # Whether its exit fails the check. Killing or stopping the process clears this.
+    is_watched = True
     _peak_bytes = 0
-
-    def has_exited(self) -> bool:
-        """Whether it has exited by itself."""
-        return self.poll() is not None and not self.is_stopped
 
     def memory_bytes(self, field: str) -> int:
         """A field of /proc/PID/status, such as `VmRSS`."""
@@ -67,14 +63,14 @@ class Process(subprocess.Popen[bytes]):
 
     def kill(self) -> None:
         self.peak_bytes()
-        self.is_stopped = True
+        self.is_watched = False
         if self.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, self.kill_signal)
 
     def terminate(self) -> None:
         self.peak_bytes()
-        self.is_stopped = True
+        self.is_watched = False
         super().terminate()
 
     def stop(self, timeout: float = TIMEOUT) -> int:
@@ -150,7 +146,7 @@ class Processes(ExitStack):
         # The first condition ends the waits of other threads.
         expect(not self._has_ended, "the check has ended")
         for name, process in list(self.processes.items()):
-            expect(not process.has_exited(), f"{name} has exited with status {process.returncode}")
+            expect(process.poll() is None or not process.is_watched, f"{name} has exited with status {process.returncode}")
 
     def until(self, what: str, attempt: Callable[[], T | None]) -> T:
         """Like the function `until`, but fails at once if a process exits by itself."""

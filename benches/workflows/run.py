@@ -8,17 +8,16 @@ import asyncio
 import itertools
 import json
 import re
-import signal
 import statistics
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import AbstractContextManager, asynccontextmanager, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from systems import Command, Failed, System, node, python, start_dbos, start_funk, start_restate
+from systems import Command, Failed, System, node, python, running_dbos, running_funk, running_restate
 
 IN_FLIGHT = 64
 STEPS = 5
@@ -96,13 +95,11 @@ async def load(system: System, seconds: float) -> tuple[float, float]:
     return elapsed / count, used / count
 
 
-def compare(funk: Path, language: str, program: Command, rival: str, start_rival: Callable[[System], None], is_quick: bool) -> Row:
+def compare(funk: Path, language: str, program: Command, rival: str, running_rival: AbstractContextManager[System], is_quick: bool) -> Row:
     """One after the other, because idle nodes also use the processor."""
     medians = []
-    starts: list[Callable[[System], None]] = [lambda system: start_funk(system, funk, program), start_rival]
-    for start in starts:
-        with System() as system:
-            start(system)
+    for running in running_funk(funk, program), running_rival:
+        with running as system:
             await_ready(system)
             _, *turns = (asyncio.run(load(system, seconds)) for seconds in ([1, 1] if is_quick else [WARM_UP, *[TURN] * TURNS]))
             medians.append([statistics.median(figures) for figures in zip(*turns)])
@@ -132,16 +129,15 @@ async def wake(system: System, sizes: list[int], turns: int) -> list[float]:
 
 def replay(funk: Path, language: str, program: Command, is_quick: bool) -> Row:
     steps, turns = (2 * FEW_STEPS, 3) if is_quick else (MANY_STEPS, WAKE_TURNS)
-    with System() as system:
-        start_funk(system, funk, program)
+    with running_funk(funk, program) as system:
         await_ready(system)
         many, few = asyncio.run(wake(system, [steps, FEW_STEPS], turns))
     return Row(f"waking a job with {steps:,} stored steps, from {language}", f"one with {FEW_STEPS}", many, few)
 
 
 ROWS: dict[str, Callable[[Path, bool], Row]] = {
-    "dbos": lambda funk, is_quick: compare(funk, "Python", python("on_funk.py"), "DBOS on PostgreSQL", start_dbos, is_quick),
-    "restate": lambda funk, is_quick: compare(funk, "Node", node("on_funk.mjs"), "Restate on three nodes", start_restate, is_quick),
+    "dbos": lambda funk, is_quick: compare(funk, "Python", python("on_funk.py"), "DBOS on PostgreSQL", running_dbos(), is_quick),
+    "restate": lambda funk, is_quick: compare(funk, "Node", node("on_funk.mjs"), "Restate on three nodes", running_restate(), is_quick),
     "wake-python": lambda funk, is_quick: replay(funk, "Python", python("on_funk.py"), is_quick),
     "wake-node": lambda funk, is_quick: replay(funk, "Node", node("on_funk.mjs"), is_quick),
 }
@@ -156,7 +152,6 @@ def main() -> None:
     arguments = parser.parse_args()
     if not arguments.funk.is_file():
         parser.error(f"{arguments.funk} is not a file")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     for name in arguments.rows:
         print(f"measuring {name}", file=sys.stderr)
         row = ROWS[name](arguments.funk.resolve(), arguments.quick)

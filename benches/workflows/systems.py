@@ -1,48 +1,34 @@
 """Installs and starts what run.py measures. Everything listens on loopback, and has its default durability."""
 
-import glob
-import http.client
 import json
 import os
 import shutil
-import signal
-import socket
 import subprocess
 import sys
-import tempfile
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
-TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "bench-workflows"
+sys.path.insert(0, str(HERE.parents[1] / ".ci"))
+
+from checks.client import Response, request  # noqa: E402
+from checks.cluster import Cluster  # noqa: E402
+from checks.commands import Failed  # noqa: E402
+from checks.postgresql import start_postgresql  # noqa: E402
+from checks.processes import Command, Processes  # noqa: E402
+from checks.project import ROOT, TARGET  # noqa: E402
+from checks.tools import python_packages  # noqa: E402
+
+__all__ = ["Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate"]
+
+TOOLS = TARGET / "bench-workflows"
 NODES = 3
-# In seconds.
-START_TIMEOUT = 120
+# Unlike /tmp it is on a disk, and unlike the checkout it is open to PostgreSQL's user.
+DATA = "/var/tmp"
 # Nothing else is passed on, so that no variable changes a default or names an outside service.
 VARIABLES = {"PATH": os.environ["PATH"], "DO_NOT_TRACK": "1", "PYTHONPATH": str(ROOT / "sdk/python/src"), "PYTHONPYCACHEPREFIX": str(TOOLS / "bytecode")}
-
-Command = Sequence[str | Path]
-
-
-class Failed(Exception):
-    """The benchmark cannot run, or a total is wrong."""
-
-
-def free_ports() -> Iterator[int]:
-    """They are below the range from which connections take theirs."""
-    for port in range(23_000, 32_000):
-        with suppress(OSError):
-            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                with socket.socket(type=kind) as probe:
-                    probe.bind(("127.0.0.1", port))
-            yield port
-
-
-PORTS = free_ports()
 
 
 def install(folder: Path, manifests: Sequence[Path], *commands: Command) -> None:
@@ -59,10 +45,7 @@ def install(folder: Path, manifests: Sequence[Path], *commands: Command) -> None
 
 
 def python(program: str) -> Command:
-    folder = TOOLS / "python"
-    pip: Command = [folder / "bin/pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "--requirement", "requirements.txt"]
-    install(folder, [HERE / "requirements.txt"], [sys.executable, "-m", "venv", "."], pip)
-    return [folder / "bin/python", HERE / program]
+    return [python_packages(HERE, TOOLS / "python") / "python", HERE / program]
 
 
 def node(program: str) -> Command:
@@ -78,56 +61,41 @@ def node(program: str) -> Command:
     return ["node", shutil.copy(HERE / program, folder)]
 
 
-class System(ExitStack):
-    """Processes that serve `POST /flows/KEY/run`. They end with the block."""
+@dataclass
+class System:
+    """Processes that serve `POST /flows/KEY/run`."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        # Where clients connect, and where each program says how many actions it has run.
-        self.ports = [next(PORTS) for _ in range(NODES)]
-        self.programs: list[int] = []
-        # How many turns may be repeated because an action ran twice.
-        self.spare_turns = 0
-        self._processes: list[subprocess.Popen[bytes]] = []
-        # Unlike /tmp it is on a disk, and unlike the checkout it is open to PostgreSQL's user.
-        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-        self.folder.chmod(0o711)
+    group: Processes
+    # Where clients connect.
+    ports: list[int]
+    # Where each program says how many actions it has run.
+    programs: list[int]
+    # How many turns may be repeated because an action ran twice.
+    spare_turns: int = 0
 
-    def spawn(self, command: Command, user: str | None = None, stop: int = signal.SIGKILL, **variables: str) -> subprocess.Popen[bytes]:
-        with (self.folder / "log").open("ab") as log:
-            process = subprocess.Popen(command, cwd=self.folder, env=VARIABLES | variables, user=user, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self.callback(process.wait)
-        self.callback(process.send_signal, stop)
-        self._processes.append(process)
-        return process
-
-    def start_program(self, command: Command, **variables: Any) -> int:
-        self.programs.append(port := next(PORTS))
-        self.spawn(command, PORT=str(port), **variables)
+    def start_program(self, command: Command, **variables: str) -> int:
+        self.programs.append(port := self.group.port())
+        self.group.spawn(f"program-{port}", command, {"PORT": str(port), **variables}, cwd=self.group.folder)
         self.ask(port, "GET", "/actions")
         return port
 
-    def ask(self, port: int, method: str, path: str, body: object = None) -> bytes:
+    def ask(self, port: int, method: str, path: str, body: object = None) -> str:
         """Repeats a request until it succeeds."""
-        deadline, problem = time.monotonic() + START_TIMEOUT, "a process has failed"
-        while time.monotonic() < deadline and not any(process.poll() for process in self._processes):
-            try:
-                with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=START_TIMEOUT)) as connection:
-                    connection.request(method, path, json.dumps(body) if body else None, {"content-type": "application/json"} if body else {})
-                    if (response := connection.getresponse()).status < 300:
-                        return response.read()
-                    problem = response.read().decode()
-            except (OSError, http.client.HTTPException) as error:
-                problem = str(error)
-            time.sleep(0.2)
-        raise Failed(f"{method} {path}: {problem}\n{(self.folder / 'log').read_text()[-3000:]}")
+
+        def attempt() -> Response:
+            response = request(port, path, ["Content-Type: application/json"] if body else [], method, json.dumps(body) if body else "")
+            if response.status >= 300:
+                raise ConnectionError(f"{response.status} {response.text}")
+            return response
+
+        return str(self.group.until(f"{method} {path}", attempt).text)
 
     def actions(self) -> int:
         return sum(int(self.ask(port, "GET", "/actions")) for port in self.programs)
 
     def processor_seconds(self) -> float:
         """Of its processes and their children."""
-        own, ticks = {str(process.pid) for process in self._processes}, 0
+        own, ticks = {str(process.pid) for process in self.group.processes.values()}, 0
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
                 fields = (path / "stat").read_text().rpartition(")")[2].split()
@@ -136,42 +104,40 @@ class System(ExitStack):
         return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def start_funk(system: System, funk: Path, program: Command) -> None:
-    seeds = [f"--join=127.0.0.1:{port}" for port in system.ports]
-    for port in system.ports:
-        flags = f"--state log --name n{port} --data-dir n{port} --listen 127.0.0.1:{port} --http 127.0.0.1:{port} --bootstrap-expect {NODES}"
-        upstream = f"--upstream=http://127.0.0.1:{system.start_program(program)}"
-        # The first request for a long job waits for all of its steps.
-        system.spawn([funk, "proxy", "--route=/flows/{key} kind=flow deadline=600", upstream, *seeds, *flags.split()], HOME=str(system.folder))
+@contextmanager
+def running_funk(funk: Path, program: Command) -> Iterator[System]:
+    # The first request for a long job waits for all of its steps.
+    route = "/flows/{key} kind=flow deadline=600"
+    with Cluster(funk, program, "--state", "log", "--route", route, environment=VARIABLES, parent_folder=DATA) as cluster:
+        cluster.start(*cluster.add(NODES))
+        yield System(cluster, [each.port for each in cluster.nodes], [each.program_port for each in cluster.nodes])
 
 
-def start_dbos(system: System) -> None:
-    initdb = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
-    if not initdb:
-        raise Failed("PostgreSQL is missing; install it")
-    programs = Path(initdb).resolve().parent
-    # It does not run as root.
-    user, port, data = "nobody" if os.getuid() == 0 else None, next(PORTS), system.folder / "data"
-    data.mkdir()
-    if user:
-        shutil.chown(data, user)
-    system.spawn([initdb, "-D", data, "--no-sync", "--encoding=UTF8", "--username=flows", "--auth=trust"], user).wait()
-    server = system.spawn([programs / "postgres", "-D", data, "-h", "127.0.0.1", "-p", str(port), "-k", ""], user, signal.SIGQUIT)
-    while server.poll() is None and subprocess.call([programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]):
-        time.sleep(0.2)
-    system.ports = [system.start_program(python("on_dbos.py"), DATABASE_URL=f"postgresql://flows@127.0.0.1:{port}/postgres") for _ in range(NODES)]
+@contextmanager
+def running_dbos() -> Iterator[System]:
+    with Processes(environment=VARIABLES, parent_folder=DATA) as group:
+        system, url = System(group, [], []), start_postgresql(group)
+        system.ports = [system.start_program(python("on_dbos.py"), DATABASE_URL=url) for _ in range(NODES)]
+        yield system
+
+
+@contextmanager
+def running_restate() -> Iterator[System]:
+    with Processes(environment=VARIABLES, parent_folder=DATA) as group:
+        # A new cluster sometimes retries a few actions.
+        system = System(group, [group.port() for _ in range(NODES)], [], spare_turns=5)
+        start_restate(system)
+        yield system
 
 
 def start_restate(system: System) -> None:
     """A deployment has one address, so all nodes share one program."""
-    endpoint = next(PORTS)
-    # A new cluster sometimes retries a few actions.
-    system.spare_turns = 5
+    group, endpoint = system.group, system.group.port()
     system.start_program(node("on_restate.mjs"), ENDPOINT_PORT=str(endpoint), RESTATE_LOGGING="ERROR")
     [server] = TOOLS.glob("node/node_modules/@restatedev/restate-server-*/bin/restate-server")
-    peers, admins = ([next(PORTS) for _ in range(NODES)] for _ in range(2))
+    peers, admins = ([group.port() for _ in range(NODES)] for _ in range(2))
     for ingress, peer, admin in zip(system.ports, peers, admins):
-        settings = system.folder / f"n{peer}.toml"
+        settings = group.folder / f"n{peer}.toml"
         settings.write_text(f"""
             node-name = "n{peer}"
             auto-provision = {json.dumps(peer == peers[0])}
@@ -187,7 +153,7 @@ def start_restate(system: System) -> None:
             ingress.bind-address = "127.0.0.1:{ingress}"
             admin.bind-address = "127.0.0.1:{admin}"
         """)
-        system.spawn([server, "--no-logo", "--config-file", settings], AWS_EC2_METADATA_DISABLED="true")
+        group.spawn(f"n{peer}", [server, "--no-logo", "--config-file", settings], {"AWS_EC2_METADATA_DISABLED": "true"}, cwd=group.folder)
     system.ask(admins[0], "POST", "/deployments", {"uri": f"http://127.0.0.1:{endpoint}"})
     for port in system.ports:
         system.ask(port, "GET", "/restate/health")

@@ -8,28 +8,27 @@ import os
 import random
 import shutil
 import signal
-import subprocess
-import sys
-import threading
 import time
 import uuid
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
-from cluster import PORTS, TIMEOUT, Cluster, Node, Process, expect, kill, request, running, until
-from minio import BUCKET, minio
-from with_postgresql import postgresql
+from ..client import request
+from ..cluster import Cluster, crash
+from ..commands import expect
+from ..postgresql import postgresql
+from ..processes import Process, kill, until
+from ..seeds import seed_random
+from ..tools import provide
+from .bank import bank, clients, launch_for_restore, lose_disks
+from .minio import BUCKET, minio
 
-BANK = [sys.executable, str(Path(__file__).resolve().parent / "servers/bank_server.py")]
 FLAGS = ["--key", "path:1", "--inbox", "/inbox"]
 FEED = ["--feed", "256"]
 ACCOUNTS = [f"account{number}" for number in range(20)]
-CLIENTS = 4
 MAX_LAG_MS = 5_000
 
 
@@ -37,24 +36,13 @@ def now_ms() -> int:
     return time.time_ns() // 10**6
 
 
-def command(cluster: Cluster, *words: str) -> list[str]:
-    addresses = ",".join(f"127.0.0.1:{node.peer_port}" for node in cluster.nodes)
-    return ["env", f"XDG_DATA_HOME={cluster.folder}", cluster.funk, "state", *words, "--connect", addresses]
-
-
-def attempt(cluster: Cluster, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command(cluster, *words), env={**os.environ, **variables}, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-
-
 def state(cluster: Cluster, *words: str) -> list[Any]:
     """Runs `funk state`, and returns its lines of JSON."""
-    done = attempt(cluster, *words)
-    expect(done.returncode == 0, f"funk state {' '.join(words)}: {done.stdout}{done.stderr}")
-    return [json.loads(line) for line in done.stdout.splitlines()]
+    return [json.loads(line) for line in cluster.ask("state", *words).splitlines()]
 
 
 def archived_ms(cluster: Cluster, url: str) -> int:
-    windows = attempt(cluster, "archive", url, "--list", "--json").stdout.splitlines()
+    windows = cluster.attempt("state", "archive", url, "--list", "--json").stdout.splitlines()
     return int(json.loads(windows[-1])["until_ms"]) if windows else 0
 
 
@@ -63,12 +51,6 @@ def await_archive(cluster: Cluster, url: str) -> int:
     called = now_ms()
     until("the archive", lambda: archived_ms(cluster, url) > called)
     return archived_ms(cluster, url)
-
-
-def crash(*nodes: Node) -> None:
-    for process in [process for node in nodes for process in (node.proxy, node.program)]:
-        kill(process)
-        process.wait()
 
 
 @dataclass
@@ -86,7 +68,7 @@ class Drill:
         self.archivers = [self.archiver(), self.archiver()]
 
     def archiver(self, *flags: str) -> Process:
-        return self.cluster.spawn(f"archiver-{time.time_ns()}", command(self.cluster, "archive", self.url, "--base-every", "5s", *flags))
+        return self.cluster.spawn(f"archiver-{time.time_ns()}", self.cluster.command("state", "archive", self.url, "--base-every", "5s", *flags))
 
     def pay(self) -> None:
         (payer, payee), key, sent_ms = random.sample(ACCOUNTS, 2), f"Idempotency-Key: {uuid.uuid4()}", now_ms()
@@ -102,23 +84,6 @@ class Drill:
     def await_transfers(self) -> None:
         enough = len(self.transfers) + random.randrange(20, 100)
         until("more transfers", lambda: len(self.transfers) >= enough)
-
-    @contextmanager
-    def load(self) -> Iterator[None]:
-        ends = threading.Event()
-
-        def client() -> None:
-            while not ends.wait(0.02):
-                self.pay()
-
-        with ThreadPoolExecutor(CLIENTS) as pool:
-            clients = [pool.submit(client) for _ in range(CLIENTS)]
-            try:
-                yield
-            finally:
-                ends.set()
-        for ended in clients:
-            ended.result()
 
     def check_lag(self) -> None:
         lags = []
@@ -136,7 +101,7 @@ class Drill:
             self.await_transfers()
             expect(archiver.poll() is None, "an archiver has exited")
             kill(archiver)
-            self.cluster.start([node])
+            self.cluster.start(node)
             self.archivers.append(self.archiver())
             server.send_signal(signal.SIGSTOP)
             self.await_transfers()
@@ -157,7 +122,7 @@ class Drill:
         return waiting
 
     def restore_copies(self, store: str, times_ms: list[int]) -> None:
-        with running(self.cluster.funk, BANK, *FLAGS, "--state", store, "--shards", "7") as copy:
+        with Cluster.running(self.cluster.funk, bank(), *FLAGS, "--state", store, "--shards", "7") as copy:
             waiting = 0
             for at_ms in times_ms:
                 at = datetime.fromtimestamp(at_ms / 1e3, timezone(timedelta(hours=1))).isoformat(" ")
@@ -168,14 +133,9 @@ class Drill:
 
     def lose_everything(self, store: str) -> None:
         cluster, archived = self.cluster, await_archive(self.cluster, self.url)
-        for archiver in self.archivers:
-            kill(archiver)
-        crash(*cluster.nodes)
-        for node in cluster.nodes:
-            shutil.rmtree(cluster.folder / node.name)
-        cluster.flags = [*FLAGS, *FEED, "--state", store, "--await-restore"]
-        cluster.launch(cluster.nodes)
-        until("the request for a restore", lambda: "funk state restore" in request(cluster.nodes[0].probe_port, "/readyz").text)
+        kill(*self.archivers)
+        lose_disks(cluster)
+        launch_for_restore(cluster, *FLAGS, *FEED, "--state", store, "--await-restore")
         state(cluster, "restore", "--archive", self.url, "--json")
         until("the delivery of all messages", lambda: not state(cluster, "messages", "--waiting", "--json"))
         self.audit(cluster, archived)
@@ -186,38 +146,39 @@ class Drill:
         """The archive continues and is pruned. A lost object and wrong settings are named."""
         cluster, begun, archiver = self.cluster, now_ms(), self.archiver("--keep", "2s")
         until("the pruning", lambda: not (folder / "segments/000000000002").exists() and archived_ms(cluster, self.url) > begun)
-        archiver.terminate()
-        expect(archiver.wait(TIMEOUT) == 0, "the archiver has failed")
+        expect(archiver.stop() == 0, "the archiver has failed")
         state(cluster, "archive", self.url, "--verify", "--json")
         lost = f"segments/{max(os.listdir(folder / 'bases')).split('-')[0]}"
         shutil.rmtree(folder / lost)
         for reason, done in [
-            (f"{lost} is missing", attempt(cluster, "archive", self.url, "--verify")),
-            (f"{lost} is missing", attempt(cluster, "restore", "--archive", self.url, "--replace")),
-            ("NoSuchBucket", attempt(cluster, "archive", "s3://absent/shop")),
-            ("SignatureDoesNotMatch", attempt(cluster, "archive", self.url, AWS_SECRET_ACCESS_KEY="wrong")),
-            ("refused", attempt(cluster, "archive", self.url, AWS_ENDPOINT_URL=f"http://127.0.0.1:{next(PORTS)}")),
+            (f"{lost} is missing", cluster.attempt("state", "archive", self.url, "--verify")),
+            (f"{lost} is missing", cluster.attempt("state", "restore", "--archive", self.url, "--replace")),
+            ("NoSuchBucket", cluster.attempt("state", "archive", "s3://absent/shop")),
+            ("SignatureDoesNotMatch", cluster.attempt("state", "archive", self.url, env={"AWS_SECRET_ACCESS_KEY": "wrong"})),
+            ("refused", cluster.attempt("state", "archive", self.url, env={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{cluster.port()}"})),
         ]:
             expect(done.returncode == 1 and reason in done.stdout + done.stderr, f"expected {reason!r}: {done}")
         print("the bucket is pruned, and its faults are named", flush=True)
 
 
 def main() -> None:
-    parser, stores = argparse.ArgumentParser(description=__doc__), ["log", "postgresql"]
+    parser, stores = argparse.ArgumentParser(prog=".ci/tool programs.archive", description=__doc__), ["log", "postgresql"]
     parser.add_argument("funk", type=os.path.realpath)
     parser.add_argument("--stores", nargs="+", choices=stores, default=stores)
     parser.add_argument("--kills", type=int, default=6)
     parser.add_argument("--restores", type=int, default=20)
     options = parser.parse_args()
+    provide("postgresql")
+    seed_random()
     with minio() as (server, bucket):
         for name in options.stores:
             print(f"== {name}", flush=True)
             with ExitStack() as stack:
                 is_log, url = name == "log", f"s3://{BUCKET}/{name}"
                 store, other, empty = ("log" if in_log else stack.enter_context(postgresql()) for in_log in (is_log, not is_log, is_log))
-                cluster = stack.enter_context(running(options.funk, BANK, *FLAGS, *FEED, "--state", store))
+                cluster = stack.enter_context(Cluster.running(options.funk, bank(), *FLAGS, *FEED, "--state", store))
                 drill = Drill(cluster, url)
-                with drill.load():
+                with clients(drill.pay, pause=0.02):
                     first = await_archive(cluster, url)
                     drill.check_lag()
                     drill.kill_processes(options.kills, server)

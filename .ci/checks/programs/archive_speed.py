@@ -12,9 +12,12 @@ import tempfile
 import time
 from collections.abc import Iterable
 
-from archive import BANK, FLAGS, archived_ms, await_archive, command
-from cluster import Cluster, expect, running
-from minio import BUCKET, minio
+from ..cluster import Cluster
+from ..commands import expect
+from ..seeds import seed_random
+from .archive import FLAGS, archived_ms, await_archive
+from .bank import bank
+from .minio import BUCKET, minio
 
 URL = f"s3://{BUCKET}/speed"
 LOG = [*FLAGS, "--state", "log"]
@@ -26,7 +29,7 @@ MAX_RATIO, MAX_MEGABYTES = 2, 512
 def run(cluster: Cluster, *words: str) -> tuple[float, int]:
     """Returns the seconds and the peak megabytes of the command."""
     begun = time.monotonic()
-    with subprocess.Popen(command(cluster, *words), stdout=subprocess.DEVNULL) as process:
+    with subprocess.Popen(cluster.command("state", *words), env=cluster.environment, stdout=subprocess.DEVNULL) as process:
         _, status, usage = os.wait4(process.pid, 0)
     expect(status == 0, f"funk state {words[0]} has failed")
     return time.monotonic() - begun, (usage.ru_maxrss << 10) // 10**6
@@ -40,18 +43,19 @@ def write(cluster: Cluster, keys: Iterable[int], value_bytes: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog=".ci/tool programs.archive_speed", description=__doc__)
     parser.add_argument("funk", type=os.path.realpath)
     parser.add_argument("--megabytes", type=int, default=1_000, help="the size of the base")
     parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--changes", type=int, default=360_000, help="of random keys; the default is an hour at 100 a second")
     parser.add_argument("--minutes", type=float, default=0, help="spread the changes over this time, which gives more segments")
     options = parser.parse_args()
+    seed_random()
     keys, results = range(options.megabytes * 10**6 // options.value_bytes), []
     with minio(), tempfile.TemporaryDirectory() as folder:
-        with running(options.funk, BANK, *LOG, "--feed", "512") as cluster:
+        with Cluster.running(options.funk, bank(), *LOG, "--feed", "512") as cluster:
             write(cluster, keys, options.value_bytes)
-            archiver = cluster.spawn("archiver", command(cluster, "archive", URL))
+            archiver = cluster.spawn("archiver", cluster.command("state", "archive", URL))
             while not archived_ms(cluster, URL):
                 expect(archiver.poll() is None, "the archiver has exited")
                 time.sleep(1)
@@ -62,11 +66,12 @@ def main() -> None:
             await_archive(cluster, URL)
             run(cluster, "backup", f"{folder}/backup")
         for source in [f"{folder}/backup"], ["--archive", URL]:
-            with running(options.funk, BANK, *LOG) as cluster:
+            with Cluster.running(options.funk, bank(), *LOG) as cluster:
                 results.append(run(cluster, "restore", *source))
     (plain, plain_megabytes), (seconds, megabytes) = results
     print(f"backup: {plain:.1f} s, {plain_megabytes} MB; archive: {seconds:.1f} s, {megabytes} MB; {seconds / plain:.2f} times as long")
     expect(seconds <= MAX_RATIO * plain and megabytes <= MAX_MEGABYTES, "the restore misses its target")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,7 @@
-"""The checks of .ci/programs/run. Arguments: the program `funk`, the folder with the JavaScript programs, names of checks."""
+"""The checks of `.ci/tool programs`, which installs their packages and then runs this module.
+
+Arguments: the program `funk`, the folder with the JavaScript programs, names of checks.
+"""
 
 import asyncio
 import json
@@ -14,8 +17,13 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import grpc
-from cluster import TIMEOUT, Cluster, Node, Response, expect, request, running, until
 from mcp import Client, MCPError
+
+from ..client import Response, request
+from ..cluster import Node
+from ..commands import expect
+from ..processes import TIMEOUT, until
+from .balanced import BalancedCluster
 
 FUNK, NODE_FOLDER = sys.argv[1:3]
 MCP_CLIENTS, USERS, SOCKETS = 30, 60, 30
@@ -52,7 +60,7 @@ class GrpcClient:
 
 
 def grpc_latency() -> None:
-    with running(FUNK, python("grpc_server.py"), "--key", "header:user") as cluster:
+    with BalancedCluster.running(FUNK, python("grpc_server.py"), "--key", "header:user") as cluster:
         name, _ = GrpcClient(cluster.nodes[0].port).call("ann")
         owner, other, _ = sorted(cluster.nodes, key=lambda each: each.name != name)
         upstream = f"server 127.0.0.1:{owner.program_port}; keepalive 4; keepalive_requests 1000000;"
@@ -79,7 +87,7 @@ def grpc_latency() -> None:
 
 def grpc_moves() -> None:
     """No call fails, although none is retried, and the responses for a key never come from a former owner."""
-    with running(FUNK, python("grpc_server.py"), "--key", "header:user") as cluster:
+    with BalancedCluster.running(FUNK, python("grpc_server.py"), "--key", "header:user") as cluster:
         owners: dict[str, tuple[str, int]] = {}
         calls = 0
 
@@ -142,7 +150,7 @@ async def mcp_round(url: str, change: Callable[[], None]) -> list[bool]:
 
 
 def mcp() -> None:
-    with running(FUNK, python("mcp_server.py"), *wrapped("header:mcp-session-id")) as cluster:
+    with BalancedCluster.running(FUNK, python("mcp_server.py"), *wrapped("header:mcp-session-id")) as cluster:
         url = f"http://127.0.0.1:{cluster.balancer()}/mcp"
 
         def survivors(change: Callable[[], None]) -> int:
@@ -188,7 +196,7 @@ class User:
         return request(self.port, "/me", cookies).status == 401 and self.log_in()
 
 
-def log_in(cluster: Cluster, store: str) -> list[User]:
+def log_in(cluster: BalancedCluster, store: str) -> list[User]:
     port = cluster.balancer()
     users = [User(port, f"user{number}") for number in range(USERS)]
     report(f"express-session in {store}, users who stay logged in", sum(user.log_in() for user in users), USERS)
@@ -197,7 +205,7 @@ def log_in(cluster: Cluster, store: str) -> list[User]:
 
 
 def express_memory() -> None:
-    with running(FUNK, node("express-server.mjs"), *wrapped("cookie:connect.sid")) as cluster:
+    with BalancedCluster.running(FUNK, node("express-server.mjs"), *wrapped("cookie:connect.sid")) as cluster:
         users = log_in(cluster, "memory")
         report("express-session in memory, users who log out and in", sum(user.log_out() for user in users), USERS)
         before = [user.owner for user in users]
@@ -211,7 +219,7 @@ def express_memory() -> None:
 
 
 def express_shared() -> None:
-    with running(FUNK, node("express-server.mjs", "files"), *wrapped("cookie:connect.sid")) as cluster:
+    with BalancedCluster.running(FUNK, node("express-server.mjs", "files"), *wrapped("cookie:connect.sid")) as cluster:
         users = log_in(cluster, "shared files")
         for name, change in [("a join", cluster.join), ("a rolling restart", cluster.rolling_restart)]:
             change()
@@ -219,7 +227,7 @@ def express_shared() -> None:
 
 
 def socket_io() -> None:
-    with running(FUNK, node("socket-server.mjs"), *wrapped("query:sid")) as cluster:
+    with BalancedCluster.running(FUNK, node("socket-server.mjs"), *wrapped("query:sid")) as cluster:
         command = node("socket-clients.mjs", str(cluster.balancer()), str(SOCKETS))
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
 
@@ -241,7 +249,7 @@ def socket_io() -> None:
 def hot_key(workers: int, *flags: str) -> None:
     """Eight clients increment one key. Every second request has an Idempotency-Key and is sent twice, and every fifth sets a timer."""
     program = python("gunicorn_server.py", str(workers))
-    with running(FUNK, program, "--key", "path:1", "--state", "log", "--timer", "/timer", *flags) as cluster:
+    with BalancedCluster.running(FUNK, program, "--key", "path:1", "--state", "log", "--timer", "/timer", *flags) as cluster:
         port = cluster.balancer()
 
         def increment(number: int) -> str:
@@ -260,7 +268,7 @@ def hot_key(workers: int, *flags: str) -> None:
         what = " ".join([f"gunicorn --workers {workers}", *flags])
         report(f"{what}, requests counted", count("requests"), INCREMENTS)
         report(f"{what}, timers counted", count("timers"), INCREMENTS // 5)
-        logs = "".join(log.read_text() for log in cluster.folder.glob("*.log"))
+        logs = "".join(map(cluster.log, cluster.processes))
         for failure in ["WORKER TIMEOUT", "--lock-timeout", "a timer failed"]:
             expect(failure not in logs, f"a log has: {failure}")
 
@@ -272,7 +280,7 @@ def gunicorn() -> None:
 
 
 def hocuspocus() -> None:
-    with running(FUNK, node("hocuspocus-server.mjs"), "--key", "path:1", "--state", "log") as cluster:
+    with BalancedCluster.running(FUNK, node("hocuspocus-server.mjs"), "--key", "path:1", "--state", "log") as cluster:
         port, names = cluster.balancer(), [f"document{number}" for number in range(EDITS)]
         subprocess.run(node("hocuspocus-clients.mjs", str(port), *names), check=True, timeout=TIMEOUT)
 
@@ -305,7 +313,7 @@ def spellings() -> None:
     """Whatever key the framework finds, it is the one by which the request was routed."""
     routes = "/path key=path:1,/query key=query:id,/header key=header:x-user,/cookie key=cookie:user"
     for framework in ["flask", "starlette"]:
-        with running(FUNK, python(f"{framework}_server.py"), "--route", routes) as cluster:
+        with BalancedCluster.running(FUNK, python(f"{framework}_server.py"), "--route", routes) as cluster:
             owners: dict[str, str] = {}
             for spelling in ORDINARY + UNUSUAL:
                 for entry, user in [(entry, user) for entry in cluster.nodes for user in ["ann", "bob"]]:

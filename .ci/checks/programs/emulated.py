@@ -1,6 +1,6 @@
 """Runs three proxies under an emulator: their counts survive a kill of one node, and then of all.
 
-Usage: emulated.py EMULATOR [OPTION...] FUNK
+Usage: .ci/tool programs.emulated EMULATOR [OPTION...] FUNK
 """
 
 import shlex
@@ -9,45 +9,31 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import Node, expect, kill, request, running, until
+from ..client import retried
+from ..cluster import Cluster, Node, crash
+from ..commands import expect
+from ..project import ROOT
 
-COUNTERS = Path(__file__).resolve().parents[2] / "examples/python/counters.py"
+COUNTERS = ROOT / "examples/python/counters.py"
 KEYS = 24
-
-
-def increment(node: Node, key: int, expected: int) -> None:
-    def succeeds() -> bool:
-        response = request(node.port, f"/counters/{key}", [f"Idempotency-Key: {expected}"], "POST")
-        if response.status in (502, 503, 504):
-            return False
-        expect(response.text == str(expected), f"counter {key} should be {expected}: {response.status} {response.text}")
-        return True
-
-    until(f"counter {key} through {node.name}", succeeds)
 
 
 def increment_all(nodes: Sequence[Node], expected: int) -> None:
     for key in range(KEYS):
-        increment(nodes[key % len(nodes)], key, expected)
-
-
-def crash(nodes: Sequence[Node]) -> None:
-    for node in nodes:
-        for process in (node.proxy, node.program):
-            kill(process)
-            process.wait()
+        response = retried([nodes[key % len(nodes)].port], f"/counters/{key}", [f"Idempotency-Key: {expected}"], "POST")
+        expect(response.text == str(expected), f"counter {key} should be {expected}: {response.status} {response.text}")
 
 
 def main(funk: str) -> None:
     program = ["sh", "-c", 'exec "$0" "$1" "$PORT"', sys.executable, str(COUNTERS)]
     # Long leases, because emulation is slow.
-    with running(funk, program, "--key", "path:1", "--state", "log", "--shards", "16", "--timing", "wan") as cluster:
+    with Cluster.running(funk, program, "--key", "path:1", "--state", "log", "--shards", "16", "--timing", "wan") as cluster:
         first, *others = cluster.nodes
         increment_all(cluster.nodes, 1)
-        crash([first])
+        crash(first)
         increment_all(others, 2)
-        crash(others)
-        cluster.start(cluster.nodes)
+        crash(*others)
+        cluster.start(*cluster.nodes)
         increment_all(cluster.nodes, 3)
     print(f"{KEYS} counters survived a kill of one node, and of all")
 

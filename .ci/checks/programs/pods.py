@@ -1,6 +1,6 @@
 """Runs an SDK's shop as the sidecar manifests say, without Kubernetes. It needs root, `ip` and PyYAML.
 
-Usage: pods.py FUNK python|typescript COMMAND..., in the program's folder.
+Usage: .ci/tool programs.pods FUNK python|typescript COMMAND..., in the program's folder.
 
 Each pod gets a network namespace. Each container gets a root of its own, with only the manifest's arguments, variables, user and
 mounts. The machine's programs and the checkout stand for the images, and the log store for the Deployment's database.
@@ -11,20 +11,18 @@ import os
 import re
 import shlex
 import shutil
-import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing
-from functools import partial
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml  # type: ignore[import-untyped, unused-ignore]
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+from ..client import UNAVAILABLE, request
+from ..commands import expect, output
+from ..processes import Process, Processes, kill
+from ..project import ROOT, TARGET, TOOL
+from ..tools import provide
+
 MANIFESTS = ("kubernetes-proxy.yaml", "kubernetes-deployment.yaml")
 TIMEOUT = 180
 # The user of each image, unless the manifest names one.
@@ -63,33 +61,16 @@ SHOPS = {
 }
 
 
-def run(*words: object) -> None:
-    subprocess.run([str(word) for word in words], check=True, stdout=subprocess.DEVNULL)
-
-
-def until(request: Callable[[], str], wanted: str = "") -> None:
-    deadline, last = time.monotonic() + TIMEOUT, ""
-    while time.monotonic() < deadline:
-        try:
-            if wanted in (last := request()):
-                return
-        except OSError as error:
-            last = str(error)
-        time.sleep(0.2)
-    sys.exit(f"timed out; the last response was: {last}")
-
-
 class Pod:
-    def __init__(self, spec: Spec, number: int, place: Path, cleanup: ExitStack) -> None:
-        self.spec, self.place, self.cleanup = spec, place, cleanup
+    def __init__(self, spec: Spec, number: int, processes: Processes) -> None:
+        self.spec, self.place, self.processes = spec, processes.folder, processes
         self.name, self.address = f"shop-{number}", f"10.0.0.{number + 2}"
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        run("ip", "netns", "add", self.name)
-        cleanup.callback(run, "ip", "netns", "delete", self.name)
-        run("ip", "link", "add", self.name, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", self.name)
-        cleanup.callback(run, "ip", "link", "delete", self.name)
+        output("ip", "netns", "add", self.name)
+        processes.callback(output, "ip", "netns", "delete", self.name)
+        output("ip", "link", "add", self.name, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", self.name)
+        processes.callback(output, "ip", "link", "delete", self.name)
         for command in (f"address add {self.address}/24 dev eth0", "link set eth0 up", "link set lo up", "route add default via 10.0.0.1"):
-            run("ip", "-netns", self.name, *command.split())
+            output("ip", "-netns", self.name, *command.split())
         for volume in spec["volumes"]:
             self.create_volume(volume)
 
@@ -113,7 +94,7 @@ class Pod:
     def container(self, name: str) -> Spec:
         return next(dict(each) for each in self.spec["containers"] if each["name"] == name)
 
-    def start(self, name: str, entrypoint: list[str]) -> None:
+    def start(self, name: str, entrypoint: list[str]) -> Process:
         container, root = self.container(name), self.place / self.name / name
         security = self.spec["securityContext"] | container.get("securityContext", {})
         variables = {variable["name"]: self.value(variable) for variable in container.get("env", [])}
@@ -121,10 +102,9 @@ class Pod:
         words = [re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in words]
 
         programs = Path(shutil.which(words[0]) or words[0]).parent
-        image = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", sys.base_prefix, sys.prefix, str(CHECKOUT), str(programs)}
+        image = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", sys.base_prefix, sys.prefix, str(ROOT), str(TARGET), str(programs)}
         # Some builds of Node and Python keep their shared libraries beside the folder of their programs.
         image.add(str(programs.with_name("lib")))
-        image.add(os.path.abspath(os.environ.get("CARGO_TARGET_DIR", CHECKOUT)))
         mounts = [(Path(path), path, True) for path in sorted(image) if Path(path).exists()] + [(self.place / "etc", "/etc", True)]
         for mount in container.get("volumeMounts", []):
             mounts.append((root.with_name("volumes") / mount["name"], mount["mountPath"], mount.get("readOnly", False)))
@@ -134,67 +114,63 @@ class Pod:
             script.append(["mount", "--rbind", "--options", "ro" if is_read_only else "rw", str(source), f"{root}{path}"])
         user = f"--userspec={security.get('runAsUser', IMAGE_USERS[container['image']])}:{security.get('runAsGroup', 0)}"
         script.append(["exec", "chroot", user, f"--groups={security.get('fsGroup', '')}", str(root), "env", "--chdir", os.getcwd(), *words])
-        of_image = {key: os.environ[key] for key in ("PATH", "PYTHONPATH", "PYTHONPYCACHEPREFIX") if key in os.environ}
         # The mounts exist only in the container, so deleting its root afterwards does not reach them.
         command = ["ip", "netns", "exec", self.name, "unshare", "--mount", "sh", "-ec", "\n".join(map(shlex.join, script))]
-        self.processes[name] = self.cleanup.enter_context(subprocess.Popen(command, env=of_image | variables, stdout=subprocess.DEVNULL))
-        self.cleanup.callback(self.processes[name].kill)
+        return self.processes.spawn(f"{self.name}-{name}", command, variables)
 
-    def request(self, method: str, path: str, body: object = None, port: str = "http") -> str:
-        for name, process in self.processes.items():
-            if process.poll() is not None:
-                sys.exit(f"the {name} of {self.name} has exited")
+    def await_response(self, method: str, path: str, body: object = None, port: str = "http", wanted: str = "") -> None:
+        """Repeats a request while the pod is unavailable, or the response lacks the wanted text."""
         number = next(each["containerPort"] for each in self.container("proxy")["ports"] if each["name"] == port)
-        with closing(HTTPConnection(self.address, number, timeout=TIMEOUT)) as connection:
-            headers = {"Content-Type": "application/json"} | ({} if method == "GET" else {"Idempotency-Key": path})
-            connection.request(method, path, json.dumps(body) if body else None, headers)
-            response = connection.getresponse()
-            text = response.read().decode()
-        if response.status in (502, 503, 504):
-            raise OSError(text)
-        if response.status >= 300:
-            sys.exit(f"{method} {path} on {self.name}: {response.status} {text}")
-        return text
+        headers = ["Content-Type: application/json"] + ([] if method == "GET" else [f"Idempotency-Key: {path}"])
+
+        def attempt() -> bool:
+            response = request(number, path, headers, method, json.dumps(body) if body else "", self.address, TIMEOUT)
+            expect(response.status < 300 or response.status in UNAVAILABLE, f"{method} {path} on {self.name}: {response.status} {response.text}")
+            if response.status in UNAVAILABLE or wanted not in response.text:
+                raise ConnectionError(f"{response.status} {response.text}")
+            return True
+
+        self.processes.until(f"{method} {path} on {self.name}", attempt)
 
     def await_probes(self) -> None:
         for name in ("startupProbe", "readinessProbe", "livenessProbe"):
             probe = self.container("proxy")[name]["httpGet"]
-            until(partial(self.request, "GET", probe["path"], port=probe["port"]))
+            self.await_response("GET", probe["path"], port=probe["port"])
 
 
-def check(manifest: str, funk: str, shop: Shop, program: list[str], cleanup: ExitStack) -> None:
-    documents = list(yaml.safe_load_all((CHECKOUT / "deploy" / manifest).read_text()))
+def check(manifest: str, funk: str, shop: Shop, program: list[str], processes: Processes) -> None:
+    documents = list(yaml.safe_load_all((ROOT / "deploy" / manifest).read_text()))
     workload = next(each["spec"] for each in documents if "template" in each["spec"])
     service = next(each["metadata"]["name"] for each in documents if each["spec"].get("clusterIP") == "None")
     spec = workload["template"]["spec"]
     spec["volumes"] += [claim["metadata"] for claim in workload.get("volumeClaimTemplates", [])]
 
-    place = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    place = processes.folder
     for folder in ("shop-routes", "etc"):
         (place / folder).mkdir()
-    run(funk, "routes", "--output", place / "shop-routes/funk.routes", "--", *program)
-    run(funk, "ca", "init", place / "shop-certificates")
-    run(funk, "ca", "issue", place / "shop-certificates", "nodes", "--any-node")
+    output(funk, "routes", "--output", place / "shop-routes/funk.routes", "--", *program)
+    output(funk, "ca", "init", place / "shop-certificates")
+    output(funk, "ca", "issue", place / "shop-certificates", "nodes", "--any-node")
     (place / "shop-certificates/ca.key").unlink()
-    pods = [Pod(spec, number, place, cleanup) for number in range(workload["replicas"])]
+    pods = [Pod(spec, number, processes) for number in range(workload["replicas"])]
     (place / "etc/hosts").write_text("".join(f"{pod.address} {service}\n" for pod in pods))
     (place / "etc/host.conf").write_text("multi on\n")
+    proxies = []
     for pod in pods:
         pod.start("program", program)
-        pod.start("proxy", [funk])
+        proxies.append(pod.start("proxy", [funk]))
     for pod in pods:
         pod.await_probes()
 
-    for request in shop.order:
-        until(partial(pods[0].request, *request))
+    for method, path, body in shop.order:
+        pods[0].await_response(method, path, body)
     for pod in pods:
-        until(partial(pod.request, "GET", shop.unpaid), "figs")
+        pod.await_response("GET", shop.unpaid, wanted="figs")
     # The program must find the new secret URL.
-    pods[0].processes["proxy"].kill()
-    pods[0].processes["proxy"].wait()
+    kill(proxies[0])
     pods[0].start("proxy", [funk])
     pods[0].await_probes()
-    until(partial(pods[0].request, "GET", shop.unpaid), "figs")
+    pods[0].await_response("GET", shop.unpaid, wanted="figs")
     print(f"{manifest}: each of {len(pods)} pods finds the order, the first also after its proxy has restarted", flush=True)
 
 
@@ -202,15 +178,18 @@ def main() -> None:
     if len(sys.argv) < 4 or sys.argv[2] not in SHOPS or os.geteuid() != 0:
         sys.exit(__doc__)
     if os.getpid() != 1:
-        os.execvp("unshare", ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", sys.executable, "-B", *sys.argv])
+        provide("ip")
+        os.execvp("unshare", ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", *TOOL, "programs.pods", *sys.argv[1:]])
     os.umask(0o022)
-    run("mount", "--types", "tmpfs", "run", "/run")
+    output("mount", "--types", "tmpfs", "run", "/run")
     for command in ("link set lo up", "link add pods address 02:00:00:00:00:01 up type bridge", "address add 10.0.0.1/24 dev pods"):
-        run("ip", *command.split())
+        output("ip", *command.split())
+    of_image = {key: os.environ[key] for key in ("PATH", "PYTHONPATH", "PYTHONPYCACHEPREFIX") if key in os.environ}
     for manifest in MANIFESTS:
-        with ExitStack() as cleanup:
-            check(manifest, os.path.realpath(sys.argv[1]), SHOPS[sys.argv[2]], sys.argv[3:], cleanup)
-        run("ip", "neighbour", "flush", "all")
+        with Processes(environment=of_image, timeout=TIMEOUT) as processes:
+            check(manifest, os.path.realpath(sys.argv[1]), SHOPS[sys.argv[2]], sys.argv[3:], processes)
+        output("ip", "neighbour", "flush", "all")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,16 +1,17 @@
 """Upgrades the proxy and the SDK of a counter under load, one node at a time, back and forward again. Each increment must count once.
 
-Usage: python3 .ci/programs/upgrade.py OLD_FUNK OLD_PROGRAM NEW_FUNK NEW_PROGRAM, where a program is a shell command that listens on $PORT
+Usage: .ci/tool programs.upgrade OLD_FUNK OLD_PROGRAM NEW_FUNK NEW_PROGRAM, where a program is a shell command that listens on $PORT
 """
 
-import http.client
-import itertools
 import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import Cluster, expect, request, running, until
+from ..client import retried
+from ..cluster import Cluster
+from ..commands import expect
+from ..processes import until
 
 KEYS = 4
 # Each key gets so many increments after each restart.
@@ -18,22 +19,10 @@ INCREMENTS_PER_STEP = 10
 
 
 def increment(cluster: Cluster, key: int) -> int:
-    """Retries through the nodes in turn, as a client behind a load balancer does."""
-    headers, nodes = [f"Idempotency-Key: {uuid.uuid4()}"], itertools.cycle(cluster.nodes[key % 3 :] + cluster.nodes[: key % 3])
-    counts: list[int] = []
-
-    def attempt() -> bool:
-        try:
-            response = request(next(nodes).port, f"/counters/{key}", headers, "POST")
-        except (OSError, http.client.HTTPException):
-            return False
-        expect(response.status in (200, 502, 503, 504), f"an increment got {response.status}: {response.text}")
-        if response.status == 200:
-            counts.append(int(response.text))
-        return bool(counts)
-
-    until(f"an increment of key {key}", attempt)
-    return counts[0]
+    ports = [node.port for node in cluster.nodes[key % 3 :] + cluster.nodes[: key % 3]]
+    response = retried(ports, f"/counters/{key}", [f"Idempotency-Key: {uuid.uuid4()}"], "POST")
+    expect(response.status == 200, f"an increment got {response.status}: {response.text}")
+    return int(response.text)
 
 
 def main() -> None:
@@ -41,7 +30,7 @@ def main() -> None:
         sys.exit(__doc__)
     old, new = ((funk, ["sh", "-c", program]) for funk, program in (sys.argv[1:3], sys.argv[3:5]))
     counts, stop = [0] * KEYS, threading.Event()
-    with running(*old, "--state", "log", "--route", "/counters/{key} kind=counter state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
+    with Cluster.running(*old, "--state", "log", "--route", "/counters/{key} kind=counter state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
 
         def count(key: int) -> None:
             while not stop.wait(0.05):
@@ -68,4 +57,5 @@ def main() -> None:
     print(f"{sum(counts)} increments counted once")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,94 +1,60 @@
-#!/usr/bin/env python3
 """Runs three nodes of the README's program: checks their idle memory, and that a cart loses no item when its owner is killed.
 
-Usage: .ci/shop PROGRAM, with the path of a build of cluster/examples/shop.rs. It needs the ports 7401 to 7403, 8081 to 8083
-and 9081 to 9083.
+Usage: .ci/tool release.shop PROGRAM, with the path of a build of cluster/examples/shop.rs. It needs the ports 7401 to 7403,
+8081 to 8083 and 9081 to 9083.
 """
 
 import itertools
 import json
-import socket
-import subprocess
 import sys
-import tempfile
 import threading
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
+
+from ..client import retried
+from ..commands import expect
+from ..ports import reserve
+from ..processes import Process, Processes, kill, until
 
 NODES = (1, 2, 3)
 CLIENTS = 16
 ITEMS_PER_STEP = 200
-TIMEOUT = 120
 # Without the program's code, whose size depends on the profile.
 MAX_IDLE_ANONYMOUS_MB = 20
 
 
-def until(what: str, holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not holds():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting until {what}")
-        time.sleep(0.02)
-
-
-def request(first: int, cart: str, item: str | None = None) -> tuple[int, list[str]]:
+def request(first: int, cart: str, item: str = "") -> tuple[int, list[str]]:
     """Reads a cart or adds an item, retrying through one node after another. Returns the owner and the items."""
-    deadline, attempts = time.monotonic() + TIMEOUT, itertools.count(first)
-    while time.monotonic() < deadline:
-        port = 8080 + NODES[next(attempts) % len(NODES)]
-        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
-            connection.request("POST" if item else "GET", f"/carts/{cart}", item, {"Idempotency-Key": item} if item else {})
-            response = connection.getresponse()
-            body = response.read()
-            if response.status == 200:
-                return int(response.headers["funk-owner"].removeprefix("n")), json.loads(body)["items"]
-            if response.status == 409 and item:
-                # An earlier attempt has run, and later responses have displaced its own. The final count checks that.
-                return 0, [item]
-            if response.status not in (502, 503, 504):
-                sys.exit(f"cart {cart}, item {item}: {response.status} {body!r}")
-        time.sleep(0.02)
-    sys.exit(f"cart {cart}, item {item}: no node responds")
+    ports = [8080 + NODES[(first + turn) % len(NODES)] for turn in range(len(NODES))]
+    response = retried(ports, f"/carts/{cart}", [f"Idempotency-Key: {item}"] if item else [], "POST" if item else "GET", item, timeout=10)
+    if response.status == 409 and item:
+        # An earlier attempt has run, and later responses have displaced its own. The final count checks that.
+        return 0, [item]
+    expect(response.status == 200, f"cart {cart}, item {item}: {response.status} {response.text}")
+    return int(response.headers["funk-owner"].removeprefix("n")), json.loads(response.text)["items"]
 
 
-def require_free(kind: socket.SocketKind, port: int) -> None:
-    """Fails if another program has the port."""
-    with socket.socket(socket.AF_INET, kind) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
-        probe.bind(("127.0.0.1", port))
-
-
-def check_memory(n: int, pid: int) -> None:
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    resident, anonymous = (int(status[name].split()[0]) * 1024 / 1e6 for name in ("VmRSS", "RssAnon"))
+def check_memory(n: int, node: Process) -> None:
+    resident, anonymous = (node.memory_bytes(field) / 1e6 for field in ("VmRSS", "RssAnon"))
     print(f"idle n{n}: {resident:.1f} MB resident, of which {anonymous:.1f} MB anonymous")
-    if anonymous > MAX_IDLE_ANONYMOUS_MB:
-        sys.exit(f"that is more than {MAX_IDLE_ANONYMOUS_MB} MB")
+    expect(anonymous <= MAX_IDLE_ANONYMOUS_MB, f"that is more than {MAX_IDLE_ANONYMOUS_MB} MB")
 
 
-def main(program: Path, cleanup: ExitStack) -> None:
-    folder = cleanup.enter_context(tempfile.TemporaryDirectory())
-    for n in NODES:
-        require_free(socket.SOCK_DGRAM, 7400 + n)
-        require_free(socket.SOCK_STREAM, 8080 + n)
-        require_free(socket.SOCK_STREAM, 9080 + n)
+def check(program: Path, processes: Processes) -> None:
+    # The program runs on its default ports, as in the README. Another check may have them at the moment.
+    for port in [first + n for first in (7400, 8080, 9080) for n in NODES]:
+        until(f"port {port} to be free", lambda: reserve(port, processes))
 
-    def start(n: int) -> subprocess.Popen[bytes]:
+    def start(n: int) -> Process:
         # Memory grows with the number of threads.
-        environment = {"FUNK_LOCAL_NODE": str(n), "XDG_DATA_HOME": folder, "TOKIO_WORKER_THREADS": "2"}
-        node = cleanup.enter_context(subprocess.Popen([program], cwd=folder, env=environment))
-        cleanup.callback(node.kill)
-        carts = itertools.count()
-        until(f"n{n} serves a cart", lambda: request(0, f"probe{next(carts)}")[0] == n)
+        variables = {"FUNK_LOCAL_NODE": str(n), "XDG_DATA_HOME": str(processes.folder), "TOKIO_WORKER_THREADS": "2"}
+        node, carts = processes.spawn(f"n{n}", [program], variables, cwd=processes.folder), itertools.count()
+        until(f"n{n} to serve a cart", lambda: request(0, f"probe{next(carts)}")[0] == n, interval=0.02)
         return node
 
     nodes = {n: start(n) for n in NODES}
     for n, node in nodes.items():
-        check_memory(n, node.pid)
+        check_memory(n, node)
 
     acknowledged: list[str] = []
     stop = threading.Event()
@@ -97,21 +63,19 @@ def main(program: Path, cleanup: ExitStack) -> None:
         items = (f"{number}-{n}" for n in itertools.count())
         while not stop.is_set():
             item = next(items)
-            if request(number, "ann", item)[1][-1] != item:
-                sys.exit(f"the response to {item} does not end with it")
+            expect(request(number, "ann", item)[1][-1] == item, f"the response to {item} does not end with it")
             acknowledged.append(item)
 
     def progress() -> None:
         goal = len(acknowledged) + ITEMS_PER_STEP
-        until(f"{goal} items are added", lambda: len(acknowledged) >= goal or any(each.done() for each in clients))
+        until(f"{goal} items", lambda: len(acknowledged) >= goal or any(each.done() for each in clients), interval=0.02)
 
-    pool = cleanup.enter_context(ThreadPoolExecutor(CLIENTS))
-    cleanup.callback(stop.set)
+    pool = processes.enter_context(ThreadPoolExecutor(CLIENTS))
+    processes.callback(stop.set)
     clients = [pool.submit(client, number) for number in range(CLIENTS)]
     progress()
     owner, _ = request(0, "ann")
-    nodes[owner].kill()
-    nodes[owner].wait()
+    kill(nodes[owner])
     progress()
     stop.set()
     for each in clients:
@@ -119,12 +83,17 @@ def main(program: Path, cleanup: ExitStack) -> None:
     start(owner)
     for n in NODES:
         _, items = request(n, "ann")
-        if sorted(items) != sorted(acknowledged):
-            sys.exit(f"{len(acknowledged)} items were added, and the cart has {len(items)}; lost: {set(acknowledged) - set(items)}")
+        lost = set(acknowledged) - set(items)
+        expect(sorted(items) == sorted(acknowledged), f"{len(acknowledged)} items were added, and the cart has {len(items)}; lost: {lost}")
     print(f"{CLIENTS} clients added {len(acknowledged)} items through a kill -9 of the owner n{owner}: the cart has each once")
 
 
-if len(sys.argv) != 2:
-    sys.exit(__doc__)
-with ExitStack() as stack:
-    main(Path(sys.argv[1]).resolve(), stack)
+def main() -> None:
+    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+        sys.exit(__doc__)
+    with Processes(environment={}) as processes:
+        check(Path(sys.argv[1]).resolve(), processes)
+
+
+if __name__ == "__main__":
+    main()

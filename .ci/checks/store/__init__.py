@@ -1,1 +1,1 @@
-"""The parts of .ci/full-store.py."""
+"""The default store when it is large, and on small disks."""

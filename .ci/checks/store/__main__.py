@@ -1,21 +1,23 @@
-#!/usr/bin/env -S python3 -B
 """Fills the default store of three proxies, and kills a node. Then replaces a node under writes, and kills the leader during that transfer.
 
 All settings are the defaults. Meanwhile another key is written every 10 ms. Prints the rate of each phase, the longest stall of that key,
 and each node's peak memory. Fails if a request fails, a value is wrong, a lease expires before the first kill, or a node takes more than
 500 MB. TMPDIR needs room for four data directories.
 
-With --small-disks it instead runs the named checks, or all, with a tmpfs for each node. That needs user namespaces, `ip` and `tc`.
+With --small-disks it instead runs the named checks, or all, with a tmpfs for each node. That needs user namespaces and `tc`.
 """
 
 import argparse
 import signal
 import subprocess
-import sys
 import time
 
-from store import large, machine, program, space, transfers
-from store.cluster import Failure, Settings, interrupted
+from ..commands import Failed, expect
+from ..namespaces import isolate
+from ..seeds import seed_random
+from ..tools import provide
+from . import large, program, space, transfers
+from .proxies import Settings, interrupted
 
 CHECKS = {check.__name__.replace("_", "-"): check for check in space.CHECKS + transfers.CHECKS}
 
@@ -25,7 +27,7 @@ def passes(name: str, settings: Settings) -> bool:
     started = time.monotonic()
     try:
         CHECKS[name](settings)
-    except (Failure, subprocess.SubprocessError) as failure:
+    except (Failed, subprocess.SubprocessError) as failure:
         print(f"{name} FAILED: {failure}", flush=True)
         return False
     print(f"{name} passed in {time.monotonic() - started:.0f} s", flush=True)
@@ -34,7 +36,7 @@ def passes(name: str, settings: Settings) -> bool:
 
 def main() -> None:
     checks = "checks:\n" + "\n".join(f"  {name:22}{check.__doc__}" for name, check in CHECKS.items())
-    parser = argparse.ArgumentParser(description=__doc__, epilog=checks, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(prog=".ci/tool store", description=__doc__, epilog=checks, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("funk", help="an optimised build of the program")
     parser.add_argument("--megabytes", type=int, default=1_000, help="the size of the store")
     parser.add_argument("--value-bytes", type=int, nargs="+", default=[20_000, 480_000], help="the keys have these sizes in turn")
@@ -42,21 +44,20 @@ def main() -> None:
     parser.add_argument("--keyed-minutes", type=float, default=1)
     parser.add_argument("--small-disks", nargs="*", choices=CHECKS, metavar="CHECK")
     options = parser.parse_args()
+    seed_random()
     for number in signal.SIGINT, signal.SIGTERM:
         signal.signal(number, lambda *_: interrupted.set())
     if options.small_disks is None:
         settings = Settings(options.funk, program.serve(), options.megabytes, hang_seconds=3_600)
         large.measure(settings, options.value_bytes, options.write_rate, options.keyed_minutes)
         return
-    machine.isolate()
+    provide("tc")
+    isolate(with_mounts=True)
     # These checks are about space, so a busy machine must not cause a failover.
     settings = Settings(options.funk, program.serve(), options.megabytes, hang_seconds=300, flags=("--failover", "3"))
-    if failed := [name for name in options.small_disks or CHECKS if interrupted.is_set() or not passes(name, settings)]:
-        sys.exit(f"failed: {' '.join(failed)}")
+    failed = [name for name in options.small_disks or CHECKS if interrupted.is_set() or not passes(name, settings)]
+    expect(not failed, " ".join(failed))
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(str(failure))
+    main()

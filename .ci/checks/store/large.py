@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from .cluster import Cluster, Node, Settings, expect, running
+from ..cluster import Node, crash
+from ..commands import expect, output
 from .load import Load, random_keys
-from .machine import run
+from .proxies import Proxies, Settings, running
 
 PHASE_SECONDS = 20
 SMALL_STORE_MEGABYTES = 10
@@ -20,9 +21,9 @@ def within(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() < end
 
 
-def replace(cluster: Cluster, load: Load, megabytes_per_second: float) -> Node:
+def replace(cluster: Proxies, load: Load, keys: int, megabytes_per_second: float) -> Node:
     """Adds a fourth node, and then removes an old one, which it returns. In this order the leader's crash leaves a quorum."""
-    keys, stored, new = load.keys_for(cluster.settings.megabytes), cluster.nodes[0].stored_bytes(), cluster.add()
+    stored, new = cluster.nodes[0].stored_bytes(), cluster.add_node()
     mean_megabytes, started = statistics.mean(load.sizes) / 1e6, time.monotonic()
     overwritten = list[int]()
 
@@ -39,34 +40,29 @@ def replace(cluster: Cluster, load: Load, megabytes_per_second: float) -> Node:
             done.result()
 
     def begin() -> None:
-        cluster.start(new)
-        cluster.until("a third has arrived", lambda: new.disk_bytes() > stored / 3)
+        cluster.launch(new)
+        cluster.until("a third to arrive", lambda: new.disk_bytes() > stored / 3)
 
-    def crash() -> None:
+    def kill_leader() -> None:
         leader = cluster.leader()
         load.avoid(leader)
         expect(not new.serves(), "the transfer has ended before the kill: raise --megabytes")
-        leader.kill()
+        crash(leader)
         cluster.leader()
-        cluster.start(leader)
-        cluster.until("the former leader owns shards", lambda: leader.metric("funk_shards_held"))
+        cluster.launch(leader)
+        cluster.until("the former leader to own shards", lambda: leader.metric("funk_shards_held"))
         load.gateways.append(leader)
 
     def retire() -> None:
         load.avoid(old)
-        old.peak_bytes()
-        process, old.process = old.process, None
-        assert process
-        cluster.cleanup.callback(process.kill)
-        process.terminate()
-        expect(process.wait(cluster.settings.hang_seconds) == 0, f"{old.name} has not left cleanly")
-        cluster.until("the others have settled", lambda: all(map(Node.serves, cluster.live())))
+        cluster.stop(old)
+        cluster.await_serving(*cluster.live())
 
     old = cluster.nodes[0]
     # Separate phases keep the stall of the failover apart from those of the transfer.
     write_during("a new node receives a third", begin)
-    write_during("the leader is killed and restarted", crash)
-    write_during("the new node receives the rest", lambda: cluster.until("the new node serves", new.serves))
+    write_during("the leader is killed and restarted", kill_leader)
+    write_during("the new node receives the rest", lambda: cluster.await_serving(new))
     took = time.monotonic() - started
     rate = len(overwritten) * mean_megabytes / took
     print(f"the new node serves after {took:.0f} s, under writes of {rate:.1f} MB/s")
@@ -88,18 +84,18 @@ def measure(settings: Settings, sizes: list[int], megabytes_per_second: float, k
         large = load.run("random writes to all", "POST", random_keys(keys, within(PHASE_SECONDS)))
         print(f"that is {large / small:.2f} of the rate with 10 MB")
         # Before the kill, which may expire leases.
-        load.problems += [line for node in cluster.nodes for line in node.log.read_text().splitlines() if "lease expired" in line]
+        load.problems += [line for node in cluster.nodes for line in cluster.log(node.name).splitlines() if "lease expired" in line]
 
-        last.kill()
+        crash(last)
         started = time.monotonic()
         cluster.serve(last)
         print(f"after kill -9 a node serves in {time.monotonic() - started:.1f} s")
 
-        old = replace(cluster, load, megabytes_per_second)
+        old = replace(cluster, load, keys, megabytes_per_second)
         print(f"the directories take {[node.disk_bytes() // 10**6 for node in cluster.nodes]} MB")
         load.run("random reads", "GET", random_keys(keys, within(PHASE_SECONDS / 2)))
         load.run("keyed writes of 100 B", "POST", random_keys(1_000, within(keyed_minutes * 60)), 100, is_keyed=True)
         started = time.monotonic()
-        run(settings.funk, "inspect", "--data-dir", old.directory)
+        output(settings.funk, "inspect", "--data-dir", old.directory)
         print(f"funk inspect takes {time.monotonic() - started:.0f} s")
         load.expect_no_problems()

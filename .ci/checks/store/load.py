@@ -10,9 +10,11 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from .cluster import Cluster, Node, expect
+from ..cluster import Node
+from ..commands import expect
 from .machine import longest_sync
 from .program import connections, request
+from .proxies import Proxies
 
 MEMORY_LIMIT_BYTES = 500 * 10**6
 CLIENTS = 6
@@ -28,13 +30,13 @@ def random_keys(keys: int, continues: Callable[[], bool]) -> Iterator[int]:
 def batch(node: Node, key: str, method: str, paths: Iterable[str], text: str = "") -> int:
     """Changes parts of one entity, and returns the status."""
     operations = [{"method": method, "path": path} | ({"text": text} if text else {}) for path in paths]
-    return request(node.http, "PUT", f"/{key}", json.dumps(operations).encode())[0]
+    return request(node.port, "PUT", f"/{key}", json.dumps(operations).encode())[0]
 
 
 class Load:
     """The phases, and what has gone wrong in them. The keys have the given sizes in turn."""
 
-    def __init__(self, cluster: Cluster, *sizes: int) -> None:
+    def __init__(self, cluster: Proxies, *sizes: int) -> None:
         self.cluster, self.sizes, self.problems = cluster, sizes, list[str]()
         # The nodes that clients use, and one item for each request in flight.
         self.gateways, self.in_flight, self.routing = cluster.live(), list[Node](), threading.Condition()
@@ -55,7 +57,7 @@ class Load:
             self.in_flight.append(node)
         with lock:
             path = self.written.get(key, f"/k{key}/unwritten/0") if method == "GET" else f"/k{key}/{next(self.versions)}/{size}"
-            status, body = request(node.http, method, path, headers=headers)
+            status, body = request(node.port, method, path, headers=headers)
             if status == 200:
                 self.written[key] = path
             else:
@@ -111,10 +113,10 @@ class Load:
         """Reads all keys. With `owner` they come from that node's copy, because the others are drained first."""
         for node in self.cluster.live():
             if owner and node is not owner:
-                self.cluster.funk("drain", node.name)
+                self.cluster.ask("drain", node.name)
         self.run("reading all", "GET", sorted(self.written.keys() - {OTHER_KEY}))
         self.expect_no_problems()
 
     def expect_no_problems(self) -> None:
-        large = [f"{node.name} took {node.peak // 10**6} MB" for node in self.cluster.nodes if node.peak_bytes() > MEMORY_LIMIT_BYTES]
+        large = [f"{node.name} took {node.peak_bytes() // 10**6} MB" for node in self.cluster.nodes if node.peak_bytes() > MEMORY_LIMIT_BYTES]
         expect(not large and not self.problems, "\n".join(large + self.problems[:20]))

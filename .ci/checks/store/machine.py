@@ -1,21 +1,15 @@
-"""Small disks and slow links, in namespaces of this process."""
+"""Small disks and slow links, for a process that has namespaces of its own."""
 
 import contextlib
-import ctypes
 import os
 import re
 import shutil
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
-
-
-def run(*command: str | Path) -> str:
-    return subprocess.check_output(command, text=True)
+from ..commands import output, run
 
 
 def longest_sync(continues: Callable[[], bool]) -> float:
@@ -29,16 +23,6 @@ def longest_sync(continues: Callable[[], bool]) -> float:
             longest = max(longest, time.monotonic() - started)
             time.sleep(0.01)
     return longest
-
-
-def isolate() -> None:
-    """Gives this process its own mounts and network. It must have no threads yet."""
-    maps = {"setgroups": "deny", "uid_map": f"0 {os.geteuid()} 1", "gid_map": f"0 {os.getegid()} 1"}
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWUSER | CLONE_NEWNS | CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "cannot create namespaces")
-    for name, text in maps.items():
-        Path("/proc/self", name).write_text(text)
-    run("ip", "link", "set", "lo", "up")
 
 
 @contextlib.contextmanager
@@ -69,16 +53,16 @@ def occupied(disk: Path, leave_mib: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def slow_link(address: str, megabytes_per_second: int) -> Iterator[Callable[[], int]]:
-    """Limits the traffic to `address`. Yields a function that counts its bytes."""
+def slow_link(port: int, megabytes_per_second: int) -> Iterator[Callable[[], int]]:
+    """Limits the traffic to this port. Yields a function that counts its bytes."""
 
     def tc(words: str) -> str:
-        return run("tc", *words.split())
+        return output("tc", *words.split())
 
     tc("qdisc add dev lo root handle 1: htb")
     try:
         tc(f"class add dev lo parent 1: classid 1:1 htb rate {megabytes_per_second}mbps burst 256k cburst 256k quantum 65536")
-        tc(f"filter add dev lo parent 1: protocol ip u32 match ip dport {address.split(':')[1]} 0xffff flowid 1:1")
+        tc(f"filter add dev lo parent 1: protocol ip u32 match ip dport {port} 0xffff flowid 1:1")
         yield lambda: int(re.findall(r"Sent (\d+)", tc("-s class show dev lo"))[0])
     finally:
         tc("qdisc del dev lo root")

@@ -1,4 +1,4 @@
-"""The program behind the proxies, and an HTTP client."""
+"""The program behind the proxies, and an HTTP client that keeps its connections."""
 
 import contextlib
 import http.client
@@ -15,12 +15,12 @@ IDLE_SECONDS = 4
 connections = threading.local()
 
 
-def request(host: str, method: str, path: str, body: bytes = b"", headers: dict[str, str] | None = None) -> tuple[int, bytes]:
-    """Sends a request over this thread's connection to `host`. The status is 0 if that breaks."""
-    connection, used = vars(connections).get(host) or (http.client.HTTPConnection(host, timeout=30), 0)
+def request(port: int, method: str, path: str, body: bytes = b"", headers: dict[str, str] | None = None) -> tuple[int, bytes]:
+    """Sends a request over this thread's connection to the port. The status is 0 if that breaks."""
+    connection, used = vars(connections).get(str(port)) or (http.client.HTTPConnection("127.0.0.1", port, timeout=30), 0)
     if time.monotonic() > used + IDLE_SECONDS:
         connection.close()
-    vars(connections)[host] = connection, time.monotonic()
+    vars(connections)[str(port)] = connection, time.monotonic()
     try:
         connection.request(method, path, body, headers or {})
         response = connection.getresponse()
@@ -46,7 +46,7 @@ class Program(http.server.BaseHTTPRequestHandler):
 
     def state(self, method: str, below: str = "", body: bytes = b"") -> tuple[int, bytes]:
         url = urllib.parse.urlsplit(self.headers["funk-state"])
-        return request(url.netloc, method, url.path + below, body)
+        return request(url.port or 0, method, url.path + below, body)
 
     def do_POST(self) -> None:
         self.respond(200 if self.state("PUT", body=self.value())[0] == 204 else 500)
@@ -64,9 +64,9 @@ class Program(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"HTTP/1.1 %d \r\ncontent-length: 0\r\n\r\n" % status)
 
 
-def serve() -> str:
-    """Starts the program, and returns its URL."""
+def serve() -> int:
+    """Starts the program, and returns its port."""
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Program)
     server.socket.listen(128)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    return f"http://127.0.0.1:{server.server_port}"
+    return server.server_port

@@ -12,10 +12,12 @@ import uuid
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from .cluster import Node, Settings, expect, running
+from ..cluster import Node, crash
+from ..commands import expect, run
 from .load import Load, batch, random_keys
-from .machine import free_mib, occupied, resize, run
+from .machine import free_mib, occupied, resize
 from .program import request
+from .proxies import Settings, running
 
 BATCH_ROWS = 2_500
 MAPS = 4
@@ -38,7 +40,7 @@ def change_rows(node: Node, method: str, items: Sequence[int], text: str = "") -
 
 def grow(node: Node) -> int:
     """Writes a new key, and returns the status."""
-    return request(node.http, "POST", f"/{uuid.uuid4()}/0/100")[0]
+    return request(node.port, "POST", f"/{uuid.uuid4()}/0/100")[0]
 
 
 def exhaustion(settings: Settings) -> None:
@@ -60,14 +62,14 @@ def deletions(settings: Settings) -> None:
         [node], items = cluster.nodes, range(125_000)
         expect(change_rows(node, "PUT", items, "x" * 100) == {200}, "the rows were not written")
         with occupied(node.disk, 100):
-            cluster.until("growth is rejected", lambda: grow(node) == 507)
+            cluster.until("growth to be rejected", lambda: grow(node) == 507)
             statuses = change_rows(node, "DELETE", random.Random(1).sample(items, len(items) // 3))
             print(f"the deletions got {statuses}, and left {free_mib(node.disk)} MiB free")
             cluster.expect_alive()
             expect({200} <= statuses <= {200, 503, 507}, "deletions must succeed, or some be rejected")
-            node.kill()
+            crash(node)
             cluster.serve(node)
-        cluster.until("growth is accepted", lambda: grow(node) == 200)
+        cluster.until("growth to be accepted", lambda: grow(node) == 200)
 
 
 def full_start(settings: Settings) -> None:
@@ -76,17 +78,18 @@ def full_start(settings: Settings) -> None:
         [node], load = cluster.nodes, Load(cluster, AWKWARD_BYTES)
         load.fill(30)
         load.expect_no_problems()
-        node.kill()
+        crash(node)
         with occupied(node.disk, 0):
-            cluster.start(node)
-            cluster.until("it exits", node.has_exited)
+            cluster.launch(node)
+            node.proxy.is_watched = False
+            cluster.until("the node to exit", lambda: node.proxy.poll() is not None)
             freed_by_node = free_mib(node.disk)
-        advice = re.findall(r"free at least (\d+) MiB", node.log.read_text())
-        expect(advice, f"it does not say how much to free:\n{node.log.read_text()[-500:]}")
+        advice = re.findall(r"free at least (\d+) MiB", cluster.log(node.name))
+        expect(advice, "the node does not say how much to free")
         with occupied(node.disk, freed_by_node + int(advice[-1])):
             cluster.serve(node)
-            expect(all(request(node.http, "GET", path)[0] == 200 for path in load.written.values()), "a value is not served")
-        cluster.until("growth is accepted", lambda: grow(node) == 200)
+            expect(all(request(node.port, "GET", path)[0] == 200 for path in load.written.values()), "a value is not served")
+        cluster.until("growth to be accepted", lambda: grow(node) == 200)
 
 
 def restore(settings: Settings) -> None:
@@ -95,9 +98,9 @@ def restore(settings: Settings) -> None:
         saved, load, backup = Load(source, AWKWARD_BYTES), Load(cluster, 10_000), source.folder / "backup"
         saved.fill(150)
         saved.expect_no_problems()
-        source.funk("state", "backup", backup)
+        source.ask("state", "backup", backup)
         mib = source.nodes[0].stored_bytes() >> 20
-        source.nodes[0].kill()
+        crash(source.nodes[0])
         load.fill(1)
         # Far too little room on each node in turn, then about enough, and at last plenty.
         for room, node in itertools.product((0.3, 1.3, 4), cluster.nodes):
@@ -110,7 +113,7 @@ def restore(settings: Settings) -> None:
                 break
             load.verify()
         expect(done.returncode == 0, "a backup that fits was rejected")
-        cluster.until("growth is accepted", lambda: all(grow(node) == 200 for node in cluster.nodes * 5))
+        cluster.until("growth to be accepted", lambda: all(grow(node) == 200 for node in cluster.nodes * 5))
         load.written = saved.written
         load.verify()
 
@@ -126,8 +129,8 @@ def value_sizes(settings: Settings) -> None:
                 expect(change_rows(node, "PUT", range(100_000), text) == {200}, "the rows were not written")
             else:
                 lines.write_text("".join(f'{{"kind":"proxy","key":"k{key}","text":"{text}"}}\n' for key in range(10**8 // size)))
-                cluster.funk("state", "import", lines)
-            cluster.until("the metric has counted them", lambda: cluster.nodes[0].stored_bytes() > 9 * 10**7)
+                cluster.ask("state", "import", lines)
+            cluster.until("the metric to count them", lambda: cluster.nodes[0].stored_bytes() > 9 * 10**7)
             stored, taken = node.stored_bytes(), node.disk_bytes("entities*")
             print(f"values of {size} B: {stored >> 20} MiB take {taken >> 20} MiB, or {taken / stored:.2f} times as much", flush=True)
             if taken > 1.3 * stored + (32 << 20):
@@ -145,15 +148,14 @@ def advised_disk(settings: Settings) -> None:
         # As in the manifests.
         cluster.environment["TMPDIR"] = str(first.disk)
         with backup.open("wb") as output:
-            subprocess.run([settings.funk, "state", "backup", "-", "--connect", first.address], stdout=output, env=cluster.environment, check=True)
+            subprocess.run(cluster.command("state", "backup", "-", via=first), stdout=output, env=cluster.environment, check=True)
         saved = dict(load.written)
         load.run("writes that the restore undoes", "POST", range(100))
-        cluster.funk("state", "restore", backup, "--replace")
-        second = cluster.add(disk_mib)
+        cluster.ask("state", "restore", backup, "--replace")
+        second = cluster.add_node(disk_mib)
         cluster.serve(second)
-        first.kill()
-        second.kill()
-        print(run(settings.funk, "recover", "--data-dir", second.directory, "--force-new-cluster", "--yes"), end="")
+        crash(first, second)
+        run(settings.funk, "recover", "--data-dir", second.directory, "--force-new-cluster", "--yes")
         expect(free_mib(second.disk) >= min(1024, disk_mib // 4), "the recovery has taken the node's reserve")
         cluster.serve(second)
         load.written, load.gateways = saved, [second]
@@ -181,14 +183,14 @@ def compact(settings: Settings) -> None:
         write_secret("small", 1)
         write_secret("large", 5_000)
         load.fill(100)
-        cluster.until("the files have the secret", lambda: all("entities" in files_with(node, secret) for node in cluster.nodes))
+        cluster.until("the secret to reach the files", lambda: all("entities" in files_with(node, secret) for node in cluster.nodes))
         load.run("emptying most values", "POST", (key for key in range(load.keys_for(100)) if key % 10), 1)
         # This one is only in the log.
         write_secret("recent", 1)
         for key in "small", "large", "recent":
             expect(batch(gateway, key, "DELETE", [""]) == 200, f"{key} was not deleted")
         with ThreadPoolExecutor(1) as pool:
-            done = pool.submit(cluster.funk, "state", "compact")
+            done = pool.submit(cluster.ask, "state", "compact")
             load.run("writes during the compaction", "POST", (1_000 + key for key in random_keys(100, lambda: not done.done())), 100)
             done.result()
         for node in cluster.nodes:

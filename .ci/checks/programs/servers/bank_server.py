@@ -2,11 +2,13 @@
 
 POST /accounts/A/pay/B debits A by 1. PROXIES names the ports through which its timer credits B.
 POST /accounts/A/send/B credits B by a message instead.
+The argument is the seed of its random choices.
 """
 
 import json
 import os
 import random
+import sys
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.error import HTTPError
@@ -66,5 +68,6 @@ class Bank(BaseHTTPRequestHandler):
     do_POST = do_GET
 
 
+random.seed(sys.argv[1] + os.environ["NAME"])
 ThreadingHTTPServer.request_queue_size = 256
 ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Bank).serve_forever()
