@@ -61,6 +61,17 @@ def output(*command: Argument, cwd: Path | None = None, env: Variables | None = 
     return _execute(command, cwd, env, timeout, subprocess.PIPE).rstrip("\n")
 
 
+def attempt(*command: Argument, cwd: Path | None = None, env: Variables | None = None) -> tuple[int, str]:
+    """Runs a command that may fail. Returns its exit status, and all that it has printed to either stream."""
+    try:
+        ran = subprocess.run(
+            command, cwd=cwd, env=environment(env), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
+        )
+    except OSError as error:
+        raise Failed(f"`{shlex.join(map(str, command))}`: {error}") from None
+    return ran.returncode, ran.stdout
+
+
 def succeeds(*command: Argument, cwd: Path | None = None, env: Variables | None = None) -> bool:
     """Runs a command and discards its output."""
     try:

@@ -1,10 +1,8 @@
-#!/usr/bin/env python3
 """Checks that every deliberate fault of each crate is caught by what .ci/mutants.txt names.
 
 Each check must pass without the fault and fail with it. If a seed no longer shows its fault, other seeds are searched.
 """
 
-import argparse
 import functools
 import json
 import os
@@ -17,9 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parent.parent
+from .arguments import parser_of
+from .project import ROOT, TARGET
+
 TABLE = ROOT / ".ci/mutants.txt"
-TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 # The files that declare the faults which the simulator has, and all such files.
 SIMULATED = ["core/src/testing/mutants.rs", "http/src/mutants.rs", "state/src/mutants.rs"]
 DECLARATIONS = [*SIMULATED, "proxy/src/mutants.rs"]
@@ -211,7 +210,7 @@ def check_absent(programs: Iterable[Path], faults: Collection[str]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_of(__doc__)
     parser.add_argument("faults", nargs="*", metavar="FAULT", help="check only these (default: all)")
     parser.add_argument("--check-table", action="store_true", help="only check that each fault has a line; builds nothing")
     parser.add_argument("--update", action="store_true", help="write seeds that had to be searched into the table")
@@ -238,4 +237,5 @@ def main() -> None:
     sys.exit(len(caught) != len(rows))
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from .commands import Failed, output, succeeds
@@ -12,6 +13,8 @@ ROOT = CHECKS.parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
 # The command that runs a module of this package in another process.
 TOOL = (sys.executable, str(ROOT / ".ci/tool"))
+# Variables for a build that no later change of the source reuses. A panic names its line without debug information, too.
+SINGLE_BUILD = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_PROFILE_TEST_DEBUG": "0", "CARGO_PROFILE_RELEASE_DEBUG": "0"}
 
 # The released commits, oldest first.
 RELEASES = (
@@ -33,6 +36,10 @@ def set_build_environment() -> None:
     # CI builds only once. Elsewhere the checks share the incremental build of `cargo test`.
     if os.environ.get("CI") == "true":
         os.environ.setdefault("CARGO_INCREMENTAL", "0")
+
+
+def workspace_version() -> str:
+    return str(tomllib.loads((ROOT / "Cargo.toml").read_text(encoding="utf-8"))["workspace"]["package"]["version"])
 
 
 def files(*patterns: str) -> list[str]:

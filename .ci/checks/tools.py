@@ -43,7 +43,8 @@ CONDA = {
 
 
 @contextmanager
-def _locked(name: str) -> Iterator[None]:
+def locked(name: str) -> Iterator[None]:
+    """Waits until no other check holds the lock of this name."""
     folder = TARGET / "locks"
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / name.replace("/", "-"), "w") as file:
@@ -60,7 +61,7 @@ def install_package(package: str) -> None:
     """Installs a Debian package where that is possible. The caller checks the result."""
     if shutil.which("apt-get") and os.getuid() == 0:
         install = ["apt-get", "install", "--yes", "--quiet", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=600", package]
-        with _locked("apt"):
+        with locked("apt"):
             try:
                 output("apt-get", "update", "--quiet")
                 output(*install, env={"DEBIAN_FRONTEND": "noninteractive"})
@@ -78,7 +79,7 @@ def _provide_from_debian(program: str) -> None:
 def _provide_from_conda(program: str) -> None:
     package, page = CONDA[program]
     _extend_path(TARGET / program / "bin")
-    with _locked("conda"):
+    with locked("conda"):
         if not shutil.which(program) and shutil.which("micromamba"):
             run("micromamba", "create", "--yes", "--quiet", "--prefix", TARGET / program, "--channel", "conda-forge", package)
     expect(shutil.which(program), f"{program} is missing: install it from {page}")
@@ -108,7 +109,7 @@ def provide(*names: str) -> None:
 def _installation(pinned: Path, folder: Path) -> Iterator[bool]:
     """Yields whether the folder lacks the packages that the file pins. Afterwards it records that the folder has them."""
     record = folder / "installed"
-    with _locked(str(folder)):
+    with locked(str(folder)):
         yield not record.exists() or record.read_bytes() != pinned.read_bytes()
         shutil.copyfile(pinned, record)
 

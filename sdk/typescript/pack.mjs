@@ -1,7 +1,7 @@
 // Builds the two npm packages: the SDK, and the program for this machine's platform.
 //
 // Neither depends on the other. npm would look such a dependency up in the registry, where anyone could own these names.
-// .ci/release/publish.py adds the dependencies once it has published the programs.
+// `.ci/tool release.publish` adds the dependencies once it has published the programs.
 import { execFileSync } from 'node:child_process';
 import { chmodSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';

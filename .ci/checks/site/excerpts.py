@@ -1,18 +1,16 @@
-#!/usr/bin/env python3
 """Checks that the examples of the users' pages are excerpts of code that the gate compiles, type-checks or runs.
 
 Each paragraph of a block of Rust, Python or TypeScript must occur in one of SOURCES, apart from layout and comments. A block that is
 marked as in `rust,ignore` is exempt, unless it is the first of its page. The tests of the quick starts run their blocks themselves.
-
-Usage: .ci/excerpts
 """
 
 import re
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+from ..arguments import parser_of
+from ..project import ROOT
+
 # The first of each language is for examples that are not part of a program.
 SOURCES = {
     "rust": ["cluster/tests/cluster/manual.rs", "cluster/examples/shop.rs", "cluster/examples/tutorial.rs", "cli/examples/shortest.rs"],
@@ -51,6 +49,7 @@ def problems_of(page: str, sources: dict[str, str]) -> Iterator[str]:
 
 
 def main() -> int:
+    parser_of(__doc__).parse_args()
     sources = {
         language: "".join(normalised((ROOT / file).read_text(encoding="utf-8"), language) for file in files)
         for language, files in SOURCES.items()

@@ -1,8 +1,6 @@
 """Prints each link of the built site whose file or anchor is missing, and each page of an SDK's reference without a link to the manual.
 
-.ci/links checks the Markdown as GitHub shows it, but mdBook makes its own anchors. Rustdoc checks the links on its own pages.
-
-Usage: links.py FOLDER
+`site.references` checks the Markdown as GitHub shows it, but mdBook makes its own anchors. Rustdoc checks the links on its own pages.
 """
 
 import functools
@@ -13,6 +11,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+
+from ..arguments import absolute, parser_of
+from ..commands import expect
 
 INLINE_SCRIPT = re.compile(r"<script>.*?</script>", re.DOTALL)
 LINK = re.compile(r'<(?:a|img|link|script)\b[^<>]*?\s(?:href|src)="([^"]*)"')
@@ -40,14 +41,16 @@ def broken_links(site: Path, page: Path) -> Iterator[str]:
             yield f"{link}: the page has no such anchor"
 
 
-def main(site: Path) -> int:
+def check(site: Path) -> None:
     pages = [page for page in sorted(site.rglob("*.html")) if not page.is_relative_to(site / "api/rust")]
     problems = [f"{page.relative_to(site)}: {problem}" for page in pages for problem in broken_links(site, page)]
     for problem in problems:
         print(problem, file=sys.stderr)
     print(f"{site}: {len(pages)} pages, {len(problems)} broken links")
-    return 1 if problems or not pages else 0
+    expect(pages and not problems, "the site is empty, or has broken links")
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]).resolve()))
+    parser = parser_of(__doc__)
+    parser.add_argument("folder", type=absolute, help="the built site")
+    check(parser.parse_args().folder)

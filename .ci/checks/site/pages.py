@@ -1,8 +1,6 @@
 """Writes the input of mdBook: the pages of docs/SUMMARY.md, and the files that they link to.
 
 The site has the layout of the repository, so links that leave docs/ work in both. A linked source file or folder becomes a page below files/.
-
-Usage: pages.py FOLDER
 """
 
 import os
@@ -13,8 +11,10 @@ import sys
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from ..arguments import parser_of
+from ..project import ROOT
+
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
 SUMMARY = Path("docs/SUMMARY.md")
 IMAGES = {".png", ".svg"}
 LANGUAGES = {".mjs": "js", ".service": "ini", ".txt": "text", "": "text"}
@@ -63,7 +63,7 @@ def listing(file: Path) -> str:
     return f"# `{file}`\n\n{fence}{LANGUAGES.get(file.suffix, file.suffix[1:])}\n{text.rstrip()}\n{fence}\n"
 
 
-def main(output: Path) -> None:
+def write_input(output: Path) -> None:
     def write(name: Path, content: str | bytes) -> None:
         path = output / "src" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -96,4 +96,6 @@ def main(output: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    parser = parser_of(__doc__)
+    parser.add_argument("folder", type=Path)
+    write_input(parser.parse_args().folder)

@@ -1,6 +1,6 @@
 """Writes the reference of the Python SDK with pdoc, and fails if a public name has no docstring.
 
-Usage: python_reference.py FOLDER
+It imports pdoc and the SDK, so `site.book` runs it in the virtual environment of the SDK's tests.
 """
 
 import builtins
@@ -12,6 +12,8 @@ from typing import Any
 
 import funk_cluster
 from pdoc import doc, doc_ast, render
+
+from ..arguments import parser_of
 
 PACKAGE = funk_cluster.__name__
 # The constructors of classes that only the SDK instantiates have one of these.
@@ -81,4 +83,6 @@ def main(output: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1])))
+    parser = parser_of(__doc__)
+    parser.add_argument("folder", type=Path)
+    sys.exit(main(parser.parse_args().folder))

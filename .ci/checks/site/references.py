@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks the references to the repository's own files, and prints each one that is broken.
 
 - In Markdown, the target of a relative link must be tracked by git, and its anchor must be a heading of the target.
@@ -6,8 +5,6 @@
 - Each page of the manual is in its navigation, docs/SUMMARY.md.
 - In the internals, each rule has one definition, and all rules with one letter are on one page.
 - Each test in the table of docs/internals/guarantees.md exists.
-
-Usage: .ci/links
 """
 
 import functools
@@ -20,7 +17,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import unquote
 
-ROOT = Path(__file__).resolve().parent.parent
+from ..arguments import parser_of
+from ..project import ROOT
+
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)
 CODE_SPAN = re.compile(r"`[^`\n]*`")
 HEADING = re.compile(r"^#+ (.*)", re.MULTILINE)
@@ -94,6 +93,7 @@ def missing_tests(files: list[Path]) -> Iterator[str]:
 
 
 def main() -> int:
+    parser_of(__doc__).parse_args()
     files = tracked_files()
     targets = {*files, *(folder for file in files for folder in file.parents if folder.is_relative_to(ROOT))}
     problems = [*unlisted_pages(files), *ambiguous_rules(), *missing_tests(files)]

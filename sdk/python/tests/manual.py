@@ -1,4 +1,4 @@
-"""The examples of the manual, with what mypy needs to check them. `.ci/excerpts` compares them with the pages."""
+"""The examples of the manual, with what mypy needs to check them. `.ci/tool site.excerpts` compares them with the pages."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-// The examples of the manual, with what they need to compile. `.ci/excerpts` compares them with the pages.
+// The examples of the manual, with what they need to compile. `.ci/tool site.excerpts` compares them with the pages.
 import type { EventEmitter } from 'node:events';
 import type { IncomingMessage } from 'node:http';
 import { serve } from '@hono/node-server';

@@ -1,4 +1,4 @@
-"""The jobs of .ci/programs/workflow_scenarios.py."""
+"""The jobs of .ci/checks/programs/workflow_scenarios.py."""
 
 import asyncio
 import os
