@@ -1,14 +1,22 @@
 """One real node for each framework. Tests share it, each with a key of its own."""
 
+import os
+import random
 import socket
-import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+import hypothesis
 import pytest
 from funk_cluster.testing import Cluster, start
+
+# The seed of all random choices. It is fixed by default, so that the result depends only on the code.
+SEED = int(os.environ.get("FUNK_FIRST_SEED") or 1)
+# Stored examples would make a run depend on earlier runs. Deadlines and health checks would make it depend on the machine's speed.
+hypothesis.settings.register_profile("repeatable", database=None, deadline=None, suppress_health_check=[*hypothesis.HealthCheck])
+hypothesis.settings.load_profile("repeatable")
 
 # A loaded machine must not get a server declared hung.
 PATIENT = "--hang-timeout 60"
@@ -20,6 +28,18 @@ COMMANDS = {
     "flask": "-- gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
     "django": "-- gunicorn on_django:app --threads 4 --bind 127.0.0.1:{port} --no-control-socket",
 }
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if isinstance(item, pytest.Function) and hypothesis.is_hypothesis_test(item.function):
+            hypothesis.seed(SEED)(item.function)
+
+
+@pytest.fixture(autouse=True)
+def seeded(request: pytest.FixtureRequest) -> None:
+    """Seeds the module `random` for each test, so that a test makes the same choices when it runs alone."""
+    random.seed(f"{SEED} {request.node.nodeid}")
 
 
 @pytest.fixture(scope="session")
@@ -51,7 +71,7 @@ def server(servers: dict[str, Cluster], request: pytest.FixtureRequest) -> Clust
 
 @pytest.fixture
 def key() -> str:
-    return uuid.uuid4().hex
+    return random.randbytes(16).hex()
 
 
 @pytest.fixture

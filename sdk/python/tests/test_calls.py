@@ -1,8 +1,9 @@
 """Replies, calls whose caller runs again, the errors of handlers, and rejected messages."""
 
 import json
+import random
 from string import ascii_lowercase
-from uuid import uuid4
+from uuid import UUID
 
 import pytest
 from funk_cluster import CallError, FunkError, Rejection, transaction
@@ -102,7 +103,7 @@ def test_a_route_responds_with_its_own_error_or_with_the_detail_of_its_callee(fa
 
 
 def test_an_int_or_a_uuid_stands_for_its_text() -> None:
-    for kind, id in ((tills, uuid4().int), (wallets, uuid4())):
+    for kind, id in ((tills, random.getrandbits(128)), (wallets, UUID(int=random.getrandbits(128)))):
         with transaction(id, kind=kind) as sender:
             assert sender.key == str(id)
             sender.send(kind, id, Pay(1))

@@ -52,9 +52,8 @@ def test_a_line_break_in_an_idempotency_key_is_rejected() -> None:
 
 @pytest.mark.parametrize("response", [SIZED, CHUNKED])
 def test_a_corrupt_response_never_hangs_or_raises_another_error(response: bytes) -> None:
-    chance = random.Random(0)
     for _ in range(100):
         corrupt = bytearray(response)
-        corrupt[chance.randrange(len(corrupt))] = chance.choice(b"-09f :\r\n\xff")
+        corrupt[random.randrange(len(corrupt))] = random.choice(b"-09f :\r\n\xff")
         with suppress(FunkError):
             asyncio.run(fetch_twice(bytes(corrupt)))

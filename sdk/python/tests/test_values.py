@@ -14,7 +14,7 @@ from typing import Any, Literal
 import pytest
 from funk_cluster import FunkError, Kind, _turns, transaction
 from funk_cluster._codec import Codec, load
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
@@ -55,16 +55,13 @@ ANYTHING = st.recursive(
 )
 EVENTS = st.builds(Reserved, sku=st.text()) | st.builds(Paid, at=st.datetimes(), amount=st.decimals(allow_nan=False, allow_infinity=False))
 BY_ID = st.dictionaries(st.integers(), st.tuples(st.integers(), st.text()))
-generated = settings(derandomize=True, database=None, deadline=None, max_examples=100, suppress_health_check=[*HealthCheck])
 
 
-@generated
 @given(st.builds(Order, st.lists(EVENTS, max_size=3), BY_ID, FINITE, JSON))
 def test_what_the_model_describes_reads_back(order: Order) -> None:
     assert load(Order, Codec().encode(Order, order, is_strict=True)) == order
 
 
-@generated
 @given(st.builds(Order, st.lists(EVENTS | st.builds(SoldOut) | st.builds(Special), max_size=1), price=st.floats(), extra=ANYTHING))
 def test_anything_else_reads_back_or_fails(order: Order) -> None:
     try:

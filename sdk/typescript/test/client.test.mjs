@@ -5,6 +5,7 @@ import { createServer } from 'node:http';
 import { text as read } from 'node:stream/consumers';
 import { test } from 'node:test';
 import { Client, text } from 'funk-cluster/client';
+import { SEED } from './seed.mjs';
 
 const EVENTS = { 'content-type': 'text/event-stream' };
 const status = (code, body) => (response) => response.writeHead(code).end(body);
@@ -94,7 +95,8 @@ test('a follower reports a failure that persists', async (t) => {
 });
 
 test('random entries are parsed however their stream is split', async (t) => {
-  let seed = 1;
+  // This generator would stay at 0.
+  let seed = SEED % 2147483647 || 1;
   const random = (bound) => (seed = (seed * 48271) % 2147483647) % bound;
   const pieces = ['\n', ' ', ':', 'id: 9', 'data:', 'event: trimmed', '😀', '\u2028', '\ufeff'];
   const entry = () => Array.from({ length: random(6) }, () => pieces[random(pieces.length)]).join('');

@@ -6,8 +6,9 @@ import { test } from 'node:test';
 import fc from 'fast-check';
 import { attach, Kind } from 'funk-cluster';
 import { encodeTerm, escapeTerm, unescapeBytes } from '../dist/terms.js';
+import { SEED } from './seed.mjs';
 
-const RUNS = { seed: 1, numRuns: 1000 };
+const RUNS = { seed: SEED, numRuns: 1000 };
 const compare = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
 const compareTerms = (a, b) => Buffer.compare(encodeTerm(a), encodeTerm(b));
 

@@ -7,9 +7,10 @@ import fc from 'fast-check';
 import { bytes, json, Kind, message, structured, text } from 'funk-cluster';
 import { handlePage } from '../dist/changes.js';
 import { decodeMessage, encodeMessage } from '../dist/messages.js';
+import { SEED } from './seed.mjs';
 
 const codecOf = (options) => new Kind('kind', options).definition.codec;
-const RUNS = { seed: 1, numRuns: 1000 };
+const RUNS = { seed: SEED, numRuns: 1000 };
 const anything = fc.anything({ withBigInt: true, withBoxedValues: true, withDate: true, withMap: true, withSet: true, withSparseArray: true, withTypedArray: true, stringUnit: 'binary' });
 
 /** Without the two differences that JSON may make. */
