@@ -1,9 +1,12 @@
-"""A small HTTP client, with a new connection for each request."""
+"""A small HTTP client, with a new connection for each request, and threads that keep a cluster busy."""
 
 import http.client
 import itertools
 import socket
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from .processes import TIMEOUT, until
@@ -47,3 +50,25 @@ def retried(ports: Sequence[int], target: str, headers: Sequence[str] = (), meth
         return response
 
     return until(f"a response to {method} {target}", attempt, interval=0.02)
+
+
+@contextmanager
+def clients(count: int, act: Callable[[int], None], pause: float = 0) -> Iterator[Callable[[], bool]]:
+    """Each client calls `act` with its number again and again. Yields a function that tells whether one has failed.
+
+    The end of the block stops the clients, and raises such a failure.
+    """
+    ends = threading.Event()
+
+    def client(number: int) -> None:
+        while not ends.wait(pause):
+            act(number)
+
+    with ThreadPoolExecutor(count) as pool:
+        running = [pool.submit(client, number) for number in range(count)]
+        try:
+            yield lambda: any(each.done() for each in running)
+        finally:
+            ends.set()
+    for each in running:
+        each.result()

@@ -3,9 +3,8 @@
 import json
 import os
 import shutil
-import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,11 +14,11 @@ sys.path.insert(0, str(HERE.parents[1] / ".ci"))
 
 from checks.client import Response, request  # noqa: E402
 from checks.cluster import Cluster  # noqa: E402
-from checks.commands import Failed  # noqa: E402
+from checks.commands import Failed, expect, output  # noqa: E402
 from checks.postgresql import start_postgresql  # noqa: E402
 from checks.processes import Command, Processes  # noqa: E402
 from checks.project import ROOT, TARGET  # noqa: E402
-from checks.tools import python_packages  # noqa: E402
+from checks.tools import node_packages, python_packages  # noqa: E402
 
 __all__ = ["Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate"]
 
@@ -31,32 +30,22 @@ DATA = "/var/tmp"
 VARIABLES = {"PATH": os.environ["PATH"], "DO_NOT_TRACK": "1", "PYTHONPATH": str(ROOT / "sdk/python/src"), "PYTHONPYCACHEPREFIX": str(TOOLS / "bytecode")}
 
 
-def install(folder: Path, manifests: Sequence[Path], *commands: Command) -> None:
-    """Runs the commands beside copies of the manifests, unless these are unchanged."""
-    wanted, stamp = "".join(manifest.read_text() for manifest in manifests), folder / "installed"
-    if not stamp.exists() or stamp.read_text() != wanted:
-        print(f"installing packages in {folder}", file=sys.stderr)
-        folder.mkdir(parents=True, exist_ok=True)
-        for manifest in manifests:
-            shutil.copy(manifest, folder)
-        for command in commands:
-            subprocess.run(command, cwd=folder, stdout=sys.stderr, check=True)
-        stamp.write_text(wanted)
-
-
 def python(program: str) -> Command:
     return [python_packages(HERE, TOOLS / "python") / "python", HERE / program]
 
 
 def node(program: str) -> Command:
-    if not shutil.which("node") or int(subprocess.check_output(["node", "--print", "parseInt(process.versions.node)"])) < 22:
-        raise Failed("this needs Node 22 or later, as Restate's SDK does; put it first in PATH")
+    is_recent = shutil.which("node") and int(output("node", "--print", "parseInt(process.versions.node)")) >= 22
+    expect(is_recent, "this needs Node 22 or later, as Restate's SDK does; put it first in PATH")
     folder, sdk = TOOLS / "node", ROOT / "sdk/typescript"
-    # Without scripts, one of which would report Restate's installation.
-    npm = ["npm", "ci", "--include", "dev", "--ignore-scripts", "--no-audit", "--no-fund"]
-    install(folder, sorted(HERE.glob("package*.json")), npm)
-    install(folder / "sdk", sorted(sdk.glob("*.json")), npm)
-    install(folder / "sdk/src", sorted(sdk.glob("src/*")), ["npm", "run", "--silent", "build"])
+    # This runs no scripts of packages, one of which would report Restate's installation.
+    node_packages(HERE, folder)
+    node_packages(sdk, folder / "sdk")
+    shutil.rmtree(folder / "sdk/src", ignore_errors=True)
+    shutil.copytree(sdk / "src", folder / "sdk/src")
+    for settings in sdk.glob("*.json"):
+        shutil.copy(settings, folder / "sdk")
+    output("npm", "run", "--silent", "build", cwd=folder / "sdk")
     # Node looks for packages beside the script.
     return ["node", shutil.copy(HERE / program, folder)]
 

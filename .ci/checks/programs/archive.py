@@ -16,14 +16,14 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
-from ..client import request
+from ..client import clients, request
 from ..cluster import Cluster, crash
 from ..commands import expect
 from ..postgresql import postgresql
 from ..processes import Process, kill, until
 from ..seeds import seed_random
 from ..tools import provide
-from .bank import bank, clients, launch_for_restore, lose_disks
+from .bank import CLIENTS, bank, launch_for_restore, lose_disks
 from .minio import BUCKET, minio
 
 FLAGS = ["--key", "path:1", "--inbox", "/inbox"]
@@ -178,7 +178,7 @@ def main() -> None:
                 store, other, empty = ("log" if in_log else stack.enter_context(postgresql()) for in_log in (is_log, not is_log, is_log))
                 cluster = stack.enter_context(Cluster.running(options.funk, bank(), *FLAGS, *FEED, "--state", store))
                 drill = Drill(cluster, url)
-                with clients(drill.pay, pause=0.02):
+                with clients(CLIENTS, lambda _: drill.pay(), pause=0.02):
                     first = await_archive(cluster, url)
                     drill.check_lag()
                     drill.kill_processes(options.kills, server)

@@ -8,7 +8,6 @@ import json
 import statistics
 import subprocess
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from urllib.parse import unquote
 import grpc
 from mcp import Client, MCPError
 
-from ..client import Response, request
+from ..client import Response, clients, request
 from ..cluster import Node
 from ..commands import expect
 from ..processes import TIMEOUT, until
@@ -70,11 +69,11 @@ def grpc_latency() -> None:
             "through the owner's proxy": owner.port,
             "through another proxy": other.port,
         }
-        clients = {way: GrpcClient(port) for way, port in ports.items()}
+        callers = {way: GrpcClient(port) for way, port in ports.items()}
         times: dict[str, list[float]] = {way: [] for way in ports}
         # In turns, so that a busy moment slows all of them.
         for _ in range(1_000):
-            for way, client in clients.items():
+            for way, client in callers.items():
                 start = time.perf_counter()
                 client.call("ann")
                 times[way].append((time.perf_counter() - start) * 1_000)
@@ -91,26 +90,19 @@ def grpc_moves() -> None:
         owners: dict[str, tuple[str, int]] = {}
         calls = 0
 
-        def load(entry: Node, stop: threading.Event) -> None:
+        def call(client: GrpcClient) -> None:
             nonlocal calls
-            client = GrpcClient(entry.port)
-            while not stop.wait(0.01):
-                user = f"user{calls % USERS}"
-                now = client.call(user)
-                before = owners.get(user, now)
-                expect(now == before or now[1] > before[1], f"{user} was served by {before} and then by {now}")
-                owners[user] = now
-                calls += 1
+            user = f"user{calls % USERS}"
+            now = client.call(user)
+            before = owners.get(user, now)
+            expect(now == before or now[1] > before[1], f"{user} was served by {before} and then by {now}")
+            owners[user] = now
+            calls += 1
 
         def under_load(entry: Node, change: Callable[[], None]) -> None:
-            stop, before = threading.Event(), calls
-            with ThreadPoolExecutor() as pool:
-                loading = pool.submit(load, entry, stop)
-                try:
-                    change()
-                finally:
-                    stop.set()
-                loading.result()
+            client, before = GrpcClient(entry.port), calls
+            with clients(1, lambda _: call(client), pause=0.01):
+                change()
             expect(calls > before, "no call was made")
 
         under_load(cluster.nodes[0], cluster.join)
@@ -229,12 +221,12 @@ def express_shared() -> None:
 def socket_io() -> None:
     with BalancedCluster.running(FUNK, node("socket-server.mjs"), *wrapped("query:sid")) as cluster:
         command = node("socket-clients.mjs", str(cluster.balancer()), str(SOCKETS))
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sockets:
 
             def exchange(when: str) -> dict[str, int]:
-                assert clients.stdout
-                print(file=clients.stdin, flush=True)
-                result: dict[str, int] = json.loads(clients.stdout.readline())
+                assert sockets.stdout
+                print(file=sockets.stdin, flush=True)
+                result: dict[str, int] = json.loads(sockets.stdout.readline())
                 report(f"Socket.IO, clients that exchange messages {when}", result["working"], SOCKETS)
                 return result
 

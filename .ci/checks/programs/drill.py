@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ..client import request
+from ..client import clients, request
 from ..cluster import Cluster, crash
 from ..commands import expect, run
 from ..postgresql import postgresql
@@ -20,7 +20,7 @@ from ..processes import TIMEOUT, until
 from ..project import ROOT
 from ..seeds import seed_random
 from ..tools import provide
-from .bank import bank, clients, launch_for_restore, lose_disks
+from .bank import CLIENTS, bank, launch_for_restore, lose_disks
 
 # Only payers have timers, and only payees are called by them, so no timer waits for another.
 PAYERS, PAYEES = ([f"{role}{number}" for number in range(20)] for role in ["payer", "payee"])
@@ -49,7 +49,7 @@ class Drill:
 
     @contextmanager
     def transfers(self) -> Iterator[None]:
-        with clients(self.pay):
+        with clients(CLIENTS, lambda _: self.pay()):
             self.await_transfers()
             yield
             self.await_transfers()

@@ -4,11 +4,9 @@ Usage: .ci/tool programs.upgrade OLD_FUNK OLD_PROGRAM NEW_FUNK NEW_PROGRAM, wher
 """
 
 import sys
-import threading
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 
-from ..client import retried
+from ..client import clients, retried
 from ..cluster import Cluster
 from ..commands import expect
 from ..processes import until
@@ -18,42 +16,33 @@ KEYS = 4
 INCREMENTS_PER_STEP = 10
 
 
-def increment(cluster: Cluster, key: int) -> int:
+def increment(cluster: Cluster, counts: list[int], key: int) -> None:
     ports = [node.port for node in cluster.nodes[key % 3 :] + cluster.nodes[: key % 3]]
     response = retried(ports, f"/counters/{key}", [f"Idempotency-Key: {uuid.uuid4()}"], "POST")
     expect(response.status == 200, f"an increment got {response.status}: {response.text}")
-    return int(response.text)
+    expect(int(response.text) == counts[key] + 1, f"increment {counts[key] + 1} of key {key} returned {response.text}")
+    counts[key] += 1
 
 
 def main() -> None:
     if len(sys.argv) != 5:
         sys.exit(__doc__)
     old, new = ((funk, ["sh", "-c", program]) for funk, program in (sys.argv[1:3], sys.argv[3:5]))
-    counts, stop = [0] * KEYS, threading.Event()
-    with Cluster.running(*old, "--state", "log", "--route", "/counters/{key} kind=counter state=inline") as cluster, ThreadPoolExecutor(KEYS) as pool:
-
-        def count(key: int) -> None:
-            while not stop.wait(0.05):
-                found = increment(cluster, key)
-                expect(found == counts[key] + 1, f"increment {counts[key] + 1} of key {key} returned {found}")
-                counts[key] = found
-
-        clients = [pool.submit(count, key) for key in range(KEYS)]
+    counts = [0] * KEYS
+    with (
+        Cluster.running(*old, "--state", "log", "--route", "/counters/{key} kind=counter state=inline") as cluster,
+        clients(KEYS, lambda key: increment(cluster, counts, key), pause=0.05) as has_failed,
+    ):
 
         def wait_for_increments() -> None:
             goals = [count + INCREMENTS_PER_STEP for count in counts]
-            until("increments", lambda: any(client.done() for client in clients) or all(map(int.__ge__, counts, goals)))
+            until("increments", lambda: has_failed() or all(map(int.__ge__, counts, goals)))
 
-        try:
+        wait_for_increments()
+        for node, release in [(0, new), (1, new), (0, old), (0, new), (2, new)]:
+            cluster.funk, cluster.program = release
+            cluster.restart(cluster.nodes[node])
             wait_for_increments()
-            for node, release in [(0, new), (1, new), (0, old), (0, new), (2, new)]:
-                cluster.funk, cluster.program = release
-                cluster.restart(cluster.nodes[node])
-                wait_for_increments()
-        finally:
-            stop.set()
-        for client in clients:
-            client.result()
     print(f"{sum(counts)} increments counted once")
 
 

@@ -7,11 +7,9 @@ Usage: .ci/tool release.shop PROGRAM, with the path of a build of cluster/exampl
 import itertools
 import json
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from ..client import retried
+from ..client import clients, retried
 from ..commands import expect
 from ..ports import reserve
 from ..processes import Process, Processes, kill, until
@@ -56,30 +54,22 @@ def check(program: Path, processes: Processes) -> None:
     for n, node in nodes.items():
         check_memory(n, node)
 
-    acknowledged: list[str] = []
-    stop = threading.Event()
+    acknowledged, serials = list[str](), itertools.count()
 
-    def client(number: int) -> None:
-        items = (f"{number}-{n}" for n in itertools.count())
-        while not stop.is_set():
-            item = next(items)
-            expect(request(number, "ann", item)[1][-1] == item, f"the response to {item} does not end with it")
-            acknowledged.append(item)
+    def add_item(client: int) -> None:
+        item = f"{client}-{next(serials)}"
+        expect(request(client, "ann", item)[1][-1] == item, f"the response to {item} does not end with it")
+        acknowledged.append(item)
 
     def progress() -> None:
         goal = len(acknowledged) + ITEMS_PER_STEP
-        until(f"{goal} items", lambda: len(acknowledged) >= goal or any(each.done() for each in clients), interval=0.02)
+        until(f"{goal} items", lambda: len(acknowledged) >= goal or has_failed(), interval=0.02)
 
-    pool = processes.enter_context(ThreadPoolExecutor(CLIENTS))
-    processes.callback(stop.set)
-    clients = [pool.submit(client, number) for number in range(CLIENTS)]
-    progress()
-    owner, _ = request(0, "ann")
-    kill(nodes[owner])
-    progress()
-    stop.set()
-    for each in clients:
-        each.result()
+    with clients(CLIENTS, add_item) as has_failed:
+        progress()
+        owner, _ = request(0, "ann")
+        kill(nodes[owner])
+        progress()
     start(owner)
     for n in NODES:
         _, items = request(n, "ann")
