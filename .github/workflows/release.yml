@@ -38,6 +38,7 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 20
+      # `.ci/tool` needs Python 3.11 or later. That is Debian's version, and the runners have newer ones.
       - if: ${{ runner.os == 'Linux' }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -51,13 +52,13 @@ jobs:
         run: |
           tag=$GITHUB_REF_NAME
           [ "$GITHUB_REF_TYPE" = tag ] || tag=v$(target/dist/funk --version | awk 'NR == 1 { print $2 }')
-          .ci/archive "$tag" target/dist/funk archives
-      - run: .ci/release/sdks target/dist/funk "$REPOSITORY_URL" archives
+          .ci/tool release.archive "$tag" target/dist/funk archives
+      - run: .ci/tool release.sdks target/dist/funk "$REPOSITORY_URL" archives
       - name: Follow the quick starts
         if: ${{ runner.os == 'Linux' }}
         run: |
-          PACKAGES=archives .ci/sdk-typescript target/dist/funk quickstart
-          .ci/sdk-python target/dist/funk quickstart
+          PACKAGES=archives .ci/tool sdks.typescript target/dist/funk quickstart
+          .ci/tool sdks.python target/dist/funk quickstart
       - name: Keep one copy of the packages that all platforms share
         if: ${{ matrix.runner != 'ubuntu-24.04' }}
         run: rm archives/funk-cluster-[0-9]*.tgz archives/*-any.whl
@@ -75,7 +76,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: .ci/outside "$(mktemp -d)" registry
+      - run: .ci/tool release.outside registry
 
   # A job of its own, so that no dependency's build script runs with the right to write.
   draft:
@@ -105,8 +106,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: .ci/release/stage.py "$RUNNER_TEMP/staged" "$REPOSITORY_URL"
-      - run: .ci/release/publish.py crates "$RUNNER_TEMP/staged" crates-io
+      - run: .ci/tool release.stage "$RUNNER_TEMP/staged" "$REPOSITORY_URL"
+      - run: .ci/tool release.publish crates "$RUNNER_TEMP/staged" crates-io
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
 
@@ -145,6 +146,6 @@ jobs:
       - run: |
           registry=$(npm config get registry)
           npm config set "${registry#https:}:_authToken" "$NPM_TOKEN"
-          .ci/release/publish.py npm archives "$registry"
+          .ci/tool release.publish npm archives "$registry"
         env:
           NPM_TOKEN: ${{ secrets.NPM_TOKEN }}

@@ -1,4 +1,4 @@
-// Tries the npm package that is installed in the current folder, also without its program. .ci/release/sdks runs it.
+// Tries the npm package that is installed in the current folder, also without its program. `.ci/tool release.sdks` runs it.
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
 import { cpSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';

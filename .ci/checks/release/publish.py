@@ -1,11 +1,9 @@
-#!/usr/bin/env python3
 """Publishes crates or npm packages, each after its dependencies.
 
 It can be repeated after a failure. A version that the registry already has must be identical, so that no package comes to depend on
 someone else's.
 """
 
-import argparse
 import graphlib
 import json
 import os
@@ -17,14 +15,13 @@ import time
 from pathlib import Path
 from typing import Any
 
+from ..arguments import parser_of
+from ..commands import output
+
 NPM_SDK = "funk-cluster"
 # After a few new crates, crates.io accepts one in ten minutes.
 BACKOFF_SECONDS = 120
 MAX_ATTEMPTS = 10
-
-
-def run(*command: str | Path, cwd: str | Path | None = None) -> str:
-    return subprocess.check_output(command, cwd=cwd, text=True)
 
 
 def require_identical(package: str, is_identical: bool) -> None:
@@ -35,7 +32,7 @@ def require_identical(package: str, is_identical: bool) -> None:
 
 def downloaded_crates(name: str, version: str, registry: str) -> list[bytes]:
     with tempfile.TemporaryDirectory() as home:
-        run("env", f"CARGO_HOME={home}", "cargo", "info", "--quiet", "--registry", registry, f"{name}@{version}", cwd=home)
+        output("env", f"CARGO_HOME={home}", "cargo", "info", "--quiet", "--registry", registry, f"{name}@{version}", cwd=Path(home))
         return [file.read_bytes() for file in Path(home).glob(f"registry/cache/*/{name}-{version}.crate")]
 
 
@@ -48,7 +45,7 @@ def publish_crate(name: str, version: str, registry: str, backoff: float) -> Non
             print(f"published {name} {version}")
             return
         if "already exists" in result.stderr:
-            run("cargo", "package", "--quiet", *flags)
+            output("cargo", "package", "--quiet", *flags)
             packed = Path(f"target/package/{name}-{version}.crate").read_bytes()
             require_identical(f"{name} {version}", packed in downloaded_crates(name, version, registry))
             return
@@ -60,10 +57,10 @@ def publish_crate(name: str, version: str, registry: str, backoff: float) -> Non
 
 
 def publish_crates(registry: str, backoff: float) -> None:
-    members = json.loads(run("cargo", "metadata", "--no-deps", "--format-version", "1"))["packages"]
+    members = json.loads(output("cargo", "metadata", "--no-deps", "--format-version", "1"))["packages"]
     crates = {crate["name"]: crate for crate in members if crate["publish"] != []}
     if "funk" in crates:
-        sys.exit("the core is not renamed here: publish the copy that stage.py makes")
+        sys.exit("the core is not renamed here: publish the copy that `release.stage` makes")
     # Cargo leaves out the dev-dependencies that have no version.
     needs = {name: [each["name"] for each in crate["dependencies"] if "path" in each and each["req"] != "*"] for name, crate in crates.items()}
     for name in graphlib.TopologicalSorter(needs).static_order():
@@ -82,7 +79,7 @@ def publish_tarball(file: Path, registry: str) -> None:
         if subprocess.run(["npm", "pack", package, *flags], cwd=folder, capture_output=True).returncode == 0:
             require_identical(package, Path(folder, file.name).read_bytes() == file.read_bytes())
             return
-    run("npm", "publish", file.resolve(), *flags)
+    output("npm", "publish", file.resolve(), *flags)
     print(f"published {package}")
 
 
@@ -91,22 +88,22 @@ def publish_npm(registry: str) -> None:
     programs = {npm_manifest(file)["name"]: file for file in sorted(Path().glob(f"{NPM_SDK}-*.tgz"))}
     sdk = programs.pop(NPM_SDK, None)
     if not sdk or not programs:
-        sys.exit("the SDK or the programs are missing: name the folder that .ci/release/sdks has filled")
+        sys.exit("the SDK or the programs are missing: name the folder that `release.sdks` has filled")
     for file in programs.values():
         publish_tarball(file, registry)
     manifest = npm_manifest(sdk)
     manifest["optionalDependencies"] = dict.fromkeys(programs, manifest["version"])
     with tempfile.TemporaryDirectory() as folder:
-        run("tar", "-xzf", sdk, "-C", folder)
+        output("tar", "-xzf", sdk, "-C", folder)
         Path(folder, "package/package.json").write_text(json.dumps(manifest, indent=2))
-        run("npm", "pack", "--loglevel", "error", "./package", cwd=folder)
+        output("npm", "pack", "--loglevel", "error", "./package", cwd=Path(folder))
         publish_tarball(Path(folder, sdk.name), registry)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_of(__doc__)
     parser.add_argument("kind", choices=["crates", "npm"])
-    parser.add_argument("folder", help="the copy that stage.py has made, or the folder with the npm packages of all platforms")
+    parser.add_argument("folder", help="the copy that `release.stage` has made, or the folder with the npm packages of all platforms")
     parser.add_argument("registry", help="its name in cargo's configuration, or its URL for npm")
     parser.add_argument("--backoff", type=float, default=BACKOFF_SECONDS, help="seconds to wait when the rate of crates is limited")
     arguments = parser.parse_args()

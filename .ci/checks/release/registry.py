@@ -1,9 +1,9 @@
-#!/usr/bin/env python3
 """Serves a folder on loopback as a registry of crates and npm packages, while a command runs. It holds one version of each package.
 
-Usage: registry.py FOLDER COMMAND... The command's cargo knows the registry as `local`, and LOCAL_NPM has its URL for npm.
+The command's cargo knows the registry as `local`, and LOCAL_NPM has its URL for npm.
 """
 
+import argparse
 import base64
 import functools
 import hashlib
@@ -14,10 +14,14 @@ import os
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import SimpleHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any
+
+from ..arguments import absolute, parser_of
 
 # Rules of crates.io.
 MAX_CRATE_BYTES = 10 << 20
@@ -79,19 +83,30 @@ def store(folder: str, name: str, content: bytes) -> None:
     path.write_bytes(content)
 
 
-def main(folder: str, command: list[str]) -> int:
-    server = ThreadingTCPServer(("127.0.0.1", 0), functools.partial(Registry, directory=folder))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    url = f"http://127.0.0.1:{server.server_address[1]}"
-    store(folder, "index/config.json", json.dumps({"api": url, "dl": url + "/crates/{crate}-{version}.crate"}).encode())
-    variables = {
-        "CARGO_REGISTRIES_LOCAL_INDEX": f"sparse+{url}/index/",
-        "CARGO_REGISTRIES_LOCAL_TOKEN": "unchecked",
-        "LOCAL_NPM": f"{url}/npm/",
-        "LOCAL_REGISTRY_FOLDER": folder,
-    }
-    return subprocess.call(command, env=os.environ | variables)
+@contextmanager
+def served(folder: Path) -> Iterator[dict[str, str]]:
+    """Serves the folder, and yields the variables that name the registry."""
+    with ThreadingTCPServer(("127.0.0.1", 0), functools.partial(Registry, directory=str(folder))) as server:
+        # A connection that a client has left open must not delay the end.
+        server.daemon_threads = True
+        url = f"http://127.0.0.1:{server.server_address[1]}"
+        store(str(folder), "index/config.json", json.dumps({"api": url, "dl": url + "/crates/{crate}-{version}.crate"}).encode())
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield {"CARGO_REGISTRIES_LOCAL_INDEX": f"sparse+{url}/index/", "CARGO_REGISTRIES_LOCAL_TOKEN": "unchecked", "LOCAL_NPM": f"{url}/npm/"}
+        finally:
+            server.shutdown()
+
+
+def main() -> int:
+    parser = parser_of(__doc__)
+    parser.add_argument("folder", type=absolute)
+    parser.add_argument("program", help="the command's program")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="the command's arguments")
+    arguments = parser.parse_args()
+    with served(arguments.folder) as variables:
+        return subprocess.call([arguments.program, *arguments.arguments], env=os.environ | variables)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1], sys.argv[2:]) if len(sys.argv) > 2 else __doc__)
+    sys.exit(main())

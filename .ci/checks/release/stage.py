@@ -1,26 +1,27 @@
-#!/usr/bin/env python3
 """Copies the tracked files to a new folder, and changes what must differ in published packages.
 
 The name `funk` on crates.io is another project's, so the core becomes `funk-core`. It keeps its name in the repository, because
 manifests that take it by path or git URL use that.
 """
 
-import argparse
 import re
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from ..arguments import parser_of
+from ..project import ROOT, workspace_version
+
+# The repository's page, for packages that are only tried.
+EXAMPLE_URL = "https://example.org/funk"
 INSTALL_COMMANDS = {"python": "pip install funk-cluster fastapi uvicorn", "typescript": "npm install funk-cluster express@5"}
 
 
 def replace(path: Path, old: str, new: str) -> None:
     text = path.read_text()
     if old not in text:
-        sys.exit(f"{path} no longer has {old!r}: update {__file__}")
+        sys.exit(f"{path} no longer has {old!r}: update {Path(__file__).parent}")
     path.write_text(text.replace(old, new))
 
 
@@ -41,6 +42,7 @@ def rename_core(copy: Path) -> None:
 
 
 def add_metadata(copy: Path, url: str) -> None:
+    # All published crates are in folders at the top. Those in testing/ and examples/ need no metadata.
     for manifest in copy.glob("*/Cargo.toml"):
         replace(manifest, "[package]\n", f'[package]\nrepository = "{url}"\n')
     replace(copy / "sdk/python/pyproject.toml", "[project]\n", f'[project]\nurls.Repository = "{url}"\n')
@@ -52,7 +54,7 @@ def add_metadata(copy: Path, url: str) -> None:
 
 def rewrite_readmes(copy: Path, url: str) -> None:
     """The repository's README is about a clone. The crates get its introduction and its service, and each SDK the start of its tutorial."""
-    version = tomllib.loads((copy / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    version = workspace_version()
     files = f"{url}/blob/v{version}/"
     readme = copy / "README.md"
     text = readme.read_text()
@@ -72,17 +74,21 @@ def rewrite_readmes(copy: Path, url: str) -> None:
             sys.exit(f"{page}: the link to {link[1]} would be broken on a registry's page: update {__file__}")
 
 
+def stage(copy: Path, url: str) -> None:
+    copy_tracked_files(copy)
+    rename_core(copy)
+    add_metadata(copy, url)
+    rewrite_readmes(copy, url)
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_of(__doc__)
     parser.add_argument("folder", type=Path, help="a new folder outside the repository")
     parser.add_argument("url", help="the repository's page on GitHub, to which the packages link")
     arguments = parser.parse_args()
     if arguments.folder.exists():
         parser.error(f"{arguments.folder} exists: name a new folder")
-    copy_tracked_files(arguments.folder)
-    rename_core(arguments.folder)
-    add_metadata(arguments.folder, arguments.url)
-    rewrite_readmes(arguments.folder, arguments.url)
+    stage(arguments.folder, arguments.url)
 
 
 if __name__ == "__main__":

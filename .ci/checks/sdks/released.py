@@ -1,0 +1,76 @@
+"""Checks that programs written for the SDKs of the last release keep working. Without a PART it runs all:
+
+  proxy     the released SDKs pass their tests behind today's program
+  sdks      the released tests and their programs pass with today's SDKs
+  upgrade   the released quick starts count exactly while proxy and SDK are upgraded; needs FUNK_RELEASED_PROGRAM
+"""
+
+import os
+import shlex
+from pathlib import Path
+
+from ..arguments import absolute, add_parts, parser_of, require_program
+from ..commands import run
+from ..folders import copy_into, remove, scratch_folder
+from ..project import RELEASES, ROOT, TARGET, TOOL, export_commit
+from ..site.blocks import block_beginning
+from ..tools import locked
+from . import python, typescript
+
+# The release pins other packages, which would replace those of today's tests in a shared folder.
+TOOLS = TARGET / "released-sdks"
+
+
+def export_mixed(tree: Path) -> None:
+    """Unpacks the last release with the source of today's SDKs."""
+    export_commit(RELEASES[-1], tree)
+    for sdk in ("sdk/python", "sdk/typescript"):
+        remove(tree / sdk / "src")
+        copy_into(tree / sdk, [ROOT / sdk / "src"])
+    copy_into(tree / "sdk/typescript", [typescript.SOURCE / f"{name}.json" for name in ("package", "package-lock", "tsconfig")])
+
+
+def run_tests(tree: Path, funk: Path) -> None:
+    """Runs the release's own scripts, which check the types and run the tests."""
+    # The scripts replace the copy of the SDK in their folder.
+    with locked(TOOLS.name):
+        for script in (".ci/sdk-python", ".ci/sdk-typescript"):
+            run(tree / script, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS})
+
+
+def counters(tree: Path) -> list[str]:
+    """Sets up the counters of the release's quick starts on the SDKs of this tree. Returns the shell command of each."""
+    app, script = tree / "sdk/python/src/counter.py", tree / "sdk/typescript/counter.mjs"
+    app.write_text(block_beginning(tree / "docs/learning/python.md", "# counter.py"))
+    # Inside a package, its own name can be imported.
+    script.write_text(block_beginning(tree / "docs/learning/typescript.md", "// counter.mjs"))
+    script.with_name("node_modules").symlink_to(typescript.install())
+    run("npm", "run", "--silent", "--prefix", script.parent, "build")
+    uvicorn, folder, module = (shlex.quote(str(path)) for path in (python.install() / "uvicorn", app.parent, script))
+    return [f"exec {uvicorn} counter:app --port $PORT --app-dir {folder}", f"exec node {module}"]
+
+
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("funk", type=absolute, metavar="FUNK", help="the path of today's program")
+    add_parts(parser, ["proxy", "sdks", "upgrade"])
+    arguments = parser.parse_args()
+    require_program(parser, arguments.funk)
+    released_funk = os.environ.get("FUNK_RELEASED_PROGRAM", "")
+    if "upgrade" in arguments.parts and not released_funk:
+        parser.error("set FUNK_RELEASED_PROGRAM to the path of funk of the last release")
+    with scratch_folder() as scratch:
+        released, mixed = scratch / "released", scratch / "mixed"
+        export_commit(RELEASES[-1], released)
+        export_mixed(mixed)
+        if "proxy" in arguments.parts:
+            run_tests(released, arguments.funk)
+        if "sdks" in arguments.parts:
+            run_tests(mixed, arguments.funk)
+        if "upgrade" in arguments.parts:
+            for old, new in zip(counters(released), counters(mixed), strict=True):
+                run(*TOOL, "programs.upgrade", absolute(released_funk), old, arguments.funk, new, cwd=ROOT)
+
+
+if __name__ == "__main__":
+    main()
