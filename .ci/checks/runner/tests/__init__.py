@@ -1,0 +1,1 @@
+"""The tests of the table and the runner. `.ci/run runner` runs them."""
