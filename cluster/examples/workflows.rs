@@ -1,6 +1,6 @@
 //! A billing flow with dunning, an agent with parallel tools and an approval, and smaller jobs that show one rule each.
 //!
-//! They call a service on the port `OUTSIDE`. `python3 .ci/programs/workflows.py target/debug/examples/workflows` plays that service, and
+//! They call a service on the port `OUTSIDE`. `.ci/tool programs.workflows target/debug/examples/workflows` plays that service, and
 //! crashes the nodes after each commit.
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the feed and an archiver cost the writers. `.ci/programs/archive_speed.py` measures restores.
+//! What the feed and an archiver cost the writers. `.ci/tool programs.archive_speed` measures restores.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
