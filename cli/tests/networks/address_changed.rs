@@ -76,11 +76,13 @@ fn change(test: &str, told: &[String], follows: bool) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_node_that_finds_its_address_follows_it() {
     change("address-found", &[], true);
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_node_that_was_told_its_address_is_back_at_another() {
     let told = arguments!["--advertise", format!("{}:0", host(MOVED))];
     change("address-told", &told, false);

@@ -11,6 +11,7 @@ use crate::test_dir::TestDir;
 const TIMES: usize = 3;
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn all_back_at_the_addresses_of_others_go_on() {
     let times = number("FUNK_EXCHANGES", TIMES);
     let mut test_dir = TestDir::new("addresses-exchanged");

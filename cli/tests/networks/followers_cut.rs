@@ -6,6 +6,7 @@ use crate::scene::{CLIENT, GOING_ON, LOAD, fleet, host, network, warning};
 use crate::test_dir::TestDir;
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn calls_between_two_followers_are_relayed_and_the_peer_is_named() {
     let mut test_dir = TestDir::new("followers-cut");
     let Some(network) = network(&mut test_dir) else {

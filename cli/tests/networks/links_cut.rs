@@ -34,6 +34,7 @@ fn wait_failed(fleet: &Fleet<'_>, node: usize, from: usize, others: &[usize]) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn cut_off_for_long_nodes_come_back_by_themselves() {
     let cut_for = Duration::from_secs(number("FUNK_CUT_SECONDS", CUT_SECONDS));
     let mut test_dir = TestDir::new("links-cut");

@@ -62,6 +62,7 @@ fn all_leave(fleet: &mut Fleet<'_>) -> u64 {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn all_told_to_stop_at_once_release_their_shards_and_lose_nothing() {
     let rounds = number("FUNK_DEPARTURES", ROUNDS);
     let test_dir = TestDir::new("departure");

@@ -78,6 +78,7 @@ impl Scene<'_> {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn killed_stopped_and_restarted_under_load_nothing_is_lost_twice_or_stale() {
     let test_dir = TestDir::new("faults");
     let mut fleet = Fleet::new(&test_dir, NODES, None);

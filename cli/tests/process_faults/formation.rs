@@ -11,6 +11,7 @@ const NODES: usize = 5;
 const TIMES: usize = 10;
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn five_that_start_at_once_form_one_cluster() {
     let times = number("FUNK_FORMATIONS", TIMES);
     let mut took: Vec<Duration> = (0..times).map(|_| form()).collect();

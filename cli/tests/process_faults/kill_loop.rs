@@ -164,14 +164,13 @@ fn by_shard(calls: &[Call], shards: &BTreeMap<String, u32>) -> Vec<Call> {
 
 /// Checks every byte of the directories, of which the nodes have just been killed. All are of one cluster. How many have a
 /// snapshot.
-fn inspect(test_dir: &TestDir) -> usize {
+fn inspect(test_dir: &TestDir, fleet: &Fleet<'_>) -> usize {
     let mut ids = BTreeSet::new();
     let mut snapshots = 0;
-    for node in 1..=NODES {
-        let dir = test_dir.folder().join(format!("disk-n{node}"));
-        let arguments = arguments!["inspect", "--data-dir", dir.display(), "--json"];
+    for node in 0..NODES {
+        let arguments = arguments!["inspect", "--data-dir", fleet.data_dir(node), "--json"];
         let mut process = Process::start(test_dir, "inspect", &arguments);
-        assert!(process.wait().success(), "{}", process.describe());
+        process.succeeds();
         let found: Value = serde_json::from_str(&process.stdout.lines().join("\n"))
             .unwrap_or_else(|error| panic!("{error}: {}", process.describe()));
         ids.insert(found["cluster_id"].to_string());
@@ -182,6 +181,7 @@ fn inspect(test_dir: &TestDir) -> usize {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let kills: u32 = number("FUNK_KILLS", KILLS);
     let bound = Duration::from_secs(number("FUNK_KILL_SECONDS", SECONDS));
@@ -247,7 +247,7 @@ fn killed_again_and_again_nothing_acknowledged_is_lost() {
     let described = fleet.describe();
     let all: Vec<usize> = (0..NODES).collect();
     fleet.kill(&all);
-    totals.snapshots = inspect(&test_dir);
+    totals.snapshots = inspect(&test_dir, &fleet);
     let tokens_back = fencing::backwards(&totals.by_shard);
     println!("{}", totals.json(seed, &done, seconds, tokens_back.len()));
     for report in &reports {

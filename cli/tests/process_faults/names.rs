@@ -30,6 +30,7 @@ fn serves(status: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn of_two_under_one_name_one_serves() {
     let test_dir = TestDir::new("names");
     let mut fleet = Fleet::new(&test_dir, NODES, None);

@@ -118,6 +118,7 @@ fn restart(fleet: &mut Fleet<'_>, load: &Load, node: usize) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn restarted_one_after_another_under_load_no_call_fails() {
     let asked_rate = std::env::var_os("FUNK_ROLLING_RATE").is_some();
     let rate = number("FUNK_ROLLING_RATE", RATE);

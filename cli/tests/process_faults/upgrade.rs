@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::arguments;
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
-use crate::process::{Process, funk};
+use crate::process::{Process, funk, released_funk};
 use crate::test_dir::TestDir;
 
 /// With three, the two nodes that remain during a restart are both needed for a quorum, whatever their releases.
@@ -67,7 +67,7 @@ impl Rollout<'_> {
             let (name, address) = (self.fleet.name(node), self.fleet.address(node));
             let order = arguments!["ctl", "step-down", "--to", name, "--connect", address];
             let mut ctl = Process::start(self.test_dir, "step-down", &order);
-            assert!(ctl.wait().success(), "{}", ctl.describe());
+            ctl.succeeds();
         }
         self.wait_answers("under another leader");
     }
@@ -102,8 +102,7 @@ impl Rollout<'_> {
 #[test]
 #[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
 fn upgraded_and_rolled_back_under_load_no_call_fails() {
-    let released = std::env::var("FUNK_RELEASED_PROGRAM")
-        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release");
+    let released = released_funk();
     let old = Release {
         program: &released,
         version: RELEASED_VERSION,

@@ -1,10 +1,10 @@
 //! Standard output and standard error that are closed, full or never read.
 
-use std::io::{PipeReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{PipeReader, Write};
 use std::process::Stdio;
 
 use funk_harness::Signal;
+use funk_harness::http::get;
 use funk_harness::process::Running;
 
 use crate::common::{Scratch, free, until};
@@ -21,16 +21,6 @@ fn full_pipe() -> (PipeReader, Stdio) {
     (reader, writer.into())
 }
 
-fn get(addr: &str, path: &str) -> String {
-    let mut response = String::new();
-    if let Ok(mut stream) = TcpStream::connect(addr) {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-        let _ = stream.write_all(request.as_bytes());
-        let _ = stream.read_to_string(&mut response);
-    }
-    response
-}
-
 /// A node that logs all that it does serves calls, counts the lines that it loses, and leaves on SIGTERM.
 fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
     let scratch = Scratch::new(name);
@@ -38,10 +28,9 @@ fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
     let mut command = scratch.command(&["node", "--name", "n1", "--listen", "127.0.0.1:0"]);
     command.args(["--http", &http]).env("FUNK_LOG", "trace");
     let mut node = Running(command.stdout(stdout).stderr(stderr).spawn().unwrap());
-    until(|| get(&http, "/readyz"), |got| got.contains("200 OK"));
-    let status = get(&http, "/status");
-    let status = status.split_once("\r\n\r\n").unwrap().1;
-    let status: serde_json::Value = serde_json::from_str(status).unwrap();
+    let ready = || get(&http, "/readyz").map(|response| response.status());
+    until(ready, |status| *status == Some(200));
+    let status: serde_json::Value = get(&http, "/status").unwrap().text().parse().unwrap();
     let addr = status["members"][0]["addr"].as_str().unwrap();
     let call = [
         "call",
@@ -56,7 +45,8 @@ fn serves_and_leaves(name: &str, stdout: Stdio, stderr: Stdio) {
         let mut counts = metrics.lines().filter_map(|line| line.strip_prefix(name));
         counts.any(|count| count != "0")
     };
-    until(|| get(&http, "/metrics"), is_counted);
+    let metrics = || get(&http, "/metrics").map_or_else(String::new, |got| got.text());
+    until(metrics, is_counted);
     scratch.funk(&call).succeeds();
     node.signal(Signal::TERM);
     let ended = until(|| node.0.try_wait().unwrap(), Option::is_some);

@@ -1,6 +1,6 @@
 //! No load costs a node its lease. The leases here are long, so that only the test's own load could make them expire.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,8 @@ use bytes::Bytes;
 use funk::transport::Transport;
 use funk::{Client, Cluster, NodeId, Request, Service, ServiceError, ServiceRequest, ShardId};
 use funk::{ShardGuard, Timing};
+use funk_harness::Signal;
+use funk_harness::http::rest;
 use funk_quic::{Authority, ClientPort, QuicConfig, QuicTransport};
 use futures_util::future::{join_all, select_ok};
 use tokio::runtime::Runtime;
@@ -81,6 +83,7 @@ async fn load(node: &Cluster, shard: ShardId, tasks: usize, millis: u8) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn local_calls_and_slow_handlers_leave_the_lease_alone() {
     let _alone = heavy();
     two_workers().block_on(async {
@@ -94,6 +97,7 @@ fn local_calls_and_slow_handlers_leave_the_lease_alone() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_burst_of_clients_leaves_the_lease_alone() {
     let _alone = heavy();
     let (authority, runtime) = (Authority::new().unwrap(), two_workers());
@@ -123,24 +127,20 @@ fn a_burst_of_http_clients_beyond_the_open_files_is_rejected_and_leaves_the_leas
     let listener = upstream.block_on(tokio::net::TcpListener::bind(any_port()));
     let listener = listener.unwrap();
     let arguments = format!(
-        "proxy --json --listen 127.0.0.1:0 --failover 3 --http 127.0.0.1:0 --key path:0 --upstream http://{}",
+        "--listen 127.0.0.1:0 --failover 3 --key path:0 --upstream http://{}",
         listener.local_addr().unwrap()
     );
     let program = axum::Router::new().fallback(async || "ok");
     upstream.spawn(async { axum::serve(listener, program).await });
     let limited = format!("ulimit -n {FILES} && exec \"$@\"");
-    let arguments: Vec<_> = arguments.split(' ').collect();
-    let mut proxy = scratch.start(&["sh", "-c", &limited, "sh"], &arguments);
-    let http = proxy.event("serves_http")["addr"].clone();
+    let (mut proxy, http) = scratch.proxy_by(&["sh", "-c", &limited, "sh"], &arguments);
     proxy.event("shards_gained");
-    let connect = |_| TcpStream::connect(http.as_str().unwrap()).unwrap();
+    let connect = |_| TcpStream::connect(&http).unwrap();
     let request = |mut client: &TcpStream| {
         let request = b"GET /key HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
         client.write_all(request).unwrap();
-        let mut response = String::new();
         client.set_read_timeout(Some(HANG)).unwrap();
-        client.read_to_string(&mut response).unwrap();
-        response
+        rest(client)
     };
     // A third of the files is reserved, and clients get two thirds of the rest.
     let idle: Vec<_> = (0..(FILES - FILES / 3) * 2 / 3).map(connect).collect();
@@ -162,9 +162,9 @@ fn a_paused_node_logs_that_its_lease_expired() {
     let scratch = Scratch::new("paused");
     let mut node = scratch.node(&["--listen", "127.0.0.1:0", "--failover", "1"]);
     node.operational();
-    node.signal("STOP");
+    node.signal(Signal::STOP);
     let begun = Instant::now();
     until(|| begun.elapsed(), |paused| paused.as_secs() >= 1);
-    node.signal("CONT");
+    node.signal(Signal::CONT);
     node.logs(&["the lease expired", "paused or starved", "--failover"]);
 }

@@ -1,7 +1,9 @@
 //! Nodes as processes: they form a cluster, answer, leave, and refuse whom they must.
 
-use crate::common::{Node, Scratch, free};
+use funk_harness::Signal;
 use serde_json::Value;
+
+use crate::common::{Node, Scratch, all_operational, free};
 
 fn connect(nodes: &[Node]) -> String {
     let addrs: Vec<String> = nodes.iter().map(|node| node.addr.to_string()).collect();
@@ -93,10 +95,10 @@ fn nodes_form_a_cluster_answer_and_leave() {
 
     // The first leaves: its shards go on elsewhere.
     let mut first = nodes.remove(0);
-    first.signal("TERM");
+    first.signal(Signal::TERM);
     first.event("leaving");
     assert_eq!(first.event("stopped")["reason"], "left");
-    assert_eq!(first.ended().code(), Some(0), "{}", first.log());
+    assert_eq!(first.wait().code(), Some(0), "{}", first.log());
     let rest = connect(&nodes);
     let sum: u64 = (0..5)
         .map(|n| {
@@ -119,11 +121,11 @@ fn a_node_that_cannot_leave_in_time_or_is_told_twice_says_so() {
     nodes.truncate(1);
     let mut last = nodes.remove(0);
     last.event("leader_lost");
-    last.signal("TERM");
+    last.signal(Signal::TERM);
     last.event("leaving");
-    last.signal("TERM");
+    last.signal(Signal::TERM);
     assert_eq!(last.event("stopped")["reason"], "stopped");
-    assert_eq!(last.ended().code(), Some(3));
+    assert_eq!(last.wait().code(), Some(3));
 
     let names = [
         "--name",
@@ -135,8 +137,8 @@ fn a_node_that_cannot_leave_in_time_or_is_told_twice_says_so() {
     ];
     let mut hasty = scratch.node(&names);
     hasty.operational();
-    hasty.signal("INT");
-    assert_eq!(hasty.ended().code(), Some(3));
+    hasty.signal(Signal::INT);
+    assert_eq!(hasty.wait().code(), Some(3));
 }
 
 #[test]
@@ -181,7 +183,7 @@ fn one_name_is_one_process() {
     let mut first = nodes.remove(0);
     first.event("superseded");
     assert_eq!(first.event("stopped")["reason"], "superseded");
-    assert_eq!(first.ended().code(), Some(5));
+    assert_eq!(first.wait().code(), Some(5));
     first.logs(&["a newer process runs as node `n1`", "--name of its own"]);
     second.operational();
     let rest = format!("{},{}", connect(&nodes), second.addr);
@@ -207,14 +209,14 @@ fn one_that_gives_way_while_it_leaves_has_not_left() {
     let mut nodes = scratch.three(64);
     let mut first = nodes.remove(0);
     // Nobody is there to take its shards.
-    nodes.iter().for_each(|other| other.signal("STOP"));
-    first.signal("TERM");
+    nodes.iter().for_each(|other| other.signal(Signal::STOP));
+    first.signal(Signal::TERM);
     first.event("leaving");
     let addr = first.addr.to_string();
     let name = ["--name", "n1", "--listen", "127.0.0.1:0", "--join", &addr];
     let _second = scratch.node(&name);
     assert_eq!(first.event("stopped")["reason"], "superseded");
-    assert_eq!(first.ended().code(), Some(5));
+    assert_eq!(first.wait().code(), Some(5));
 }
 
 #[test]
@@ -302,13 +304,13 @@ fn five_that_start_at_once_share_one_development_authority() {
             .map(|node| node.join().unwrap())
             .collect()
     });
-    nodes.iter_mut().for_each(Node::operational);
+    all_operational(&mut nodes);
     let names: Vec<_> = std::fs::read_dir(scratch.path().join("data/funk"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
     assert_eq!(names, ["dev-ca"], "what the slower ones made is gone");
-    for node in &mut nodes {
+    for node in &nodes {
         assert_eq!(node.log(), "");
     }
 }

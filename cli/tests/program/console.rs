@@ -2,11 +2,12 @@
 //!
 //! With `FUNK_SCREENSHOTS=DIR` it leaves pictures of each state there.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use funk_harness::browser::{Page, browser, line_with, word_with};
+use funk_harness::http::send_raw;
 use funk_harness::ports::FixedPorts;
 use funk_harness::process::Running;
 use funk_harness::settings::seed;
@@ -44,10 +45,7 @@ fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
     let scratch = Scratch::new("console-goes-on");
     let start = |name: &str| {
         let mut node = scratch.node(&["--name", name, "--http", "0"]);
-        let port = node.event("serves_health")["addr"]
-            .as_str()
-            .unwrap()
-            .to_owned();
+        let port = node.address("serves_health");
         (node, port)
     };
     let mut nodes = ["n1", "n2", "n3"].map(start);
@@ -74,6 +72,7 @@ fn an_open_page_goes_on_with_another_node_when_its_own_is_gone() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_console_shows_a_killed_node_and_shards_on_their_way() {
     let _alone = heavy();
     let Some((_browser, at)) = browser() else {
@@ -174,14 +173,13 @@ impl Demo {
     }
 
     fn request(&self, method: &str, path: &str) -> impl Iterator<Item = String> + use<> {
-        let mut stream = std::net::TcpStream::connect(&self.host).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let head = format!(
             "{method} /console/{path} HTTP/1.0\r\nhost: {}\r\nx-funk-console: 1\r\n\r\n",
             self.host
         );
-        stream.write_all(head.as_bytes()).unwrap();
-        BufReader::new(stream).lines().map(Result::unwrap)
+        BufReader::new(send_raw(&self.host, &head))
+            .lines()
+            .map(Result::unwrap)
     }
 
     fn kill(&self, node: &str) {
@@ -200,6 +198,7 @@ impl Demo {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_demo_makes_no_calls_before_its_cluster_has_formed() {
     let _alone = heavy();
     let scratch = Scratch::new("console-unformed");
@@ -218,6 +217,7 @@ fn the_demo_makes_no_calls_before_its_cluster_has_formed() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_counts_on_the_cards_agree_with_the_squares_during_a_failover() {
     let _alone = heavy();
     let scratch = Scratch::new("console-counts");

@@ -1,8 +1,10 @@
 //! Loads that end before all their calls are made.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 
+use funk_harness::Signal;
+use rustix::process::{Pid, kill_process};
 use serde_json::Value;
 
 use crate::common::{Ran, Scratch};
@@ -31,10 +33,8 @@ fn start(scratch: &Scratch, connect: &str) -> (Child, BufReader<ChildStdout>) {
     (child, out)
 }
 
-fn signal(child: &Child, name: &str) {
-    let id = child.id().to_string();
-    let sent = Command::new("kill").args(["-s", name, &id]).status();
-    assert!(sent.unwrap().success());
+fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 /// The last call and the summary.
@@ -59,7 +59,7 @@ fn a_load_that_was_cut_off_has_not_succeeded() {
     ended(load).fails(130, &why);
 
     let (load, out) = start(&scratch, &connect);
-    signal(&load, "INT");
+    signal(&load, Signal::INT);
     let [call, summary] = last_lines(out);
     assert_eq!(call["outcome"], "ok", "it was finished");
     assert_eq!(summary["summary"]["ambiguous"], 0);
@@ -68,14 +68,14 @@ fn a_load_that_was_cut_off_has_not_succeeded() {
     // The signals may arrive between two calls, when there is none to give up.
     for _ in 0..20 {
         let (load, out) = start(&scratch, &connect);
-        nodes.iter().for_each(|node| node.signal("STOP"));
+        nodes.iter().for_each(|node| node.signal(Signal::STOP));
         // Two of a kind might count as one.
-        signal(&load, "INT");
-        signal(&load, "TERM");
+        signal(&load, Signal::INT);
+        signal(&load, Signal::TERM);
         let [call, summary] = last_lines(out);
         if call["outcome"] == "ok" {
             ended(load).fails(130, &why);
-            nodes.iter().for_each(|node| node.signal("CONT"));
+            nodes.iter().for_each(|node| node.signal(Signal::CONT));
             continue;
         }
         assert_eq!(call["outcome"], "ambiguous", "it was given up");

@@ -2,23 +2,13 @@
 
 use std::fs;
 
-use crate::common::{Node, Scratch, free};
+use funk_harness::Signal;
+use funk_harness::fleet::Fleet;
 use serde_json::Value;
 
-const INCREMENTS: u64 = 25;
+use crate::common::{Scratch, all_operational};
 
-fn arguments<'a>(name: &'a str, listen: &'a str, join: &'a str, dir: &'a str) -> Vec<&'a str> {
-    let named = ["--name", name, "--listen", listen, "--join", join];
-    let kept = [
-        "--bootstrap-expect",
-        "3",
-        "--shards",
-        "32",
-        "--data-dir",
-        dir,
-    ];
-    [&named[..], &kept[..]].concat()
-}
+const INCREMENTS: u64 = 25;
 
 /// One more apple. A machine that stalls takes leases away in the middle of a call: it is asked again, and counts once.
 #[track_caller]
@@ -29,25 +19,20 @@ fn increment(scratch: &Scratch, nodes: &str) -> String {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn processes_that_are_all_killed_come_back_with_everything_that_was_acknowledged() {
     let scratch = Scratch::new("data-dir");
-    let addrs: [String; 3] = free();
-    let join = addrs.join(",");
-    let dirs: Vec<String> = (1..=3)
-        .map(|n| scratch.join(&format!("disk-{n}")))
-        .collect();
-    let start = |n: usize| {
-        let name = format!("n{}", n + 1);
-        scratch.node(&arguments(&name, &addrs[n], &join, &dirs[n]))
-    };
+    let fleet = Fleet::new(&scratch, 3, None).durable(32);
+    let (join, dirs) = (fleet.addresses(), [0, 1, 2].map(|n| fleet.data_dir(n)));
+    let start = |n| fleet.launch(n, &[]);
     let value = || -> u64 {
         let get = ["call", "--connect", &join, "--get", "apples", "--json"];
         scratch.funk(&get).json()[0]["value"].as_u64().unwrap()
     };
     let mut members = Vec::new();
     for round in 1..=3 {
-        let mut nodes: Vec<Node> = (0..3).map(start).collect();
-        nodes.iter_mut().for_each(Node::operational);
+        let mut nodes = [0, 1, 2].map(start);
+        all_operational(&mut nodes);
         if round > 1 {
             assert_eq!(value(), (round - 1) * INCREMENTS, "round {round}");
         }
@@ -55,16 +40,18 @@ fn processes_that_are_all_killed_come_back_with_everything_that_was_acknowledged
             increment(&scratch, &join);
         }
         // A second process on one of the directories.
-        let second = arguments("n1", "127.0.0.1:0", &join, &dirs[0]);
-        let second = scratch.funk(&[&["node"], &second[..]].concat());
+        let flags = fleet
+            .flags(0)
+            .replacen(&fleet.address(0).to_string(), "127.0.0.1:0", 1);
+        let second = scratch.funk(&Vec::from_iter(format!("node {flags}").split(' ')));
         second.fails(6, &["--data-dir", &dirs[0], "in use by another process"]);
         let busy = scratch.funk(&["inspect", "--data-dir", &dirs[0]]);
         busy.fails(6, &["in use by another process"]);
         for node in &nodes {
-            node.signal("KILL");
+            node.signal(Signal::KILL);
         }
         for node in &mut nodes {
-            node.ended();
+            node.wait();
         }
         drop(nodes);
         let inspect = |dir: &String| -> Value {
@@ -122,8 +109,8 @@ fn a_directory_that_is_damaged_or_somebody_elses_is_refused_and_says_what_to_do(
         let arguments: Vec<&str> = arguments[1..].iter().map(String::as_str).collect();
         let mut first = scratch.node(&arguments);
         first.operational();
-        first.signal("KILL");
-        first.ended();
+        first.signal(Signal::KILL);
+        first.wait();
     }
     run(&node("n2", "funk")).fails(6, &["--data-dir", "node `n1`, not to `n2`"]);
     run(&node("n1", "other")).fails(6, &["cluster `funk`, not to `other`"]);
@@ -159,17 +146,11 @@ fn a_directory_that_is_damaged_or_somebody_elses_is_refused_and_says_what_to_do(
 #[test]
 fn a_new_cluster_is_made_from_the_directory_of_the_only_node_that_is_left() {
     let scratch = Scratch::new("recover-dir");
-    let addrs: [String; 3] = free();
-    let join = addrs.join(",");
-    let dirs: Vec<String> = (1..=3)
-        .map(|n| scratch.join(&format!("disk-{n}")))
-        .collect();
-    let start = |n: usize| {
-        let name = format!("n{}", n + 1);
-        scratch.node(&arguments(&name, &addrs[n], &join, &dirs[n]))
-    };
-    let mut nodes: Vec<Node> = (0..3).map(start).collect();
-    nodes.iter_mut().for_each(Node::operational);
+    let fleet = Fleet::new(&scratch, 3, None).durable(32);
+    let (join, dirs) = (fleet.addresses(), [0, 1, 2].map(|n| fleet.data_dir(n)));
+    let start = |n| fleet.launch(n, &[]);
+    let mut nodes = [0, 1, 2].map(start);
+    all_operational(&mut nodes);
     for _ in 0..5 {
         increment(&scratch, &join);
     }
@@ -184,8 +165,8 @@ fn a_new_cluster_is_made_from_the_directory_of_the_only_node_that_is_left() {
         .funk(&recover)
         .fails(6, &["in use by another process"]);
     for node in &mut nodes {
-        node.signal("KILL");
-        node.ended();
+        node.signal(Signal::KILL);
+        node.wait();
     }
     drop(nodes);
     scratch

@@ -44,7 +44,7 @@ fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
     for manifest in [SIDECAR, DEPLOYMENT] {
         let arguments = arguments_in(manifest, "proxy");
         are_taken(&arguments);
-        // Unlike the help, this notices a missing flag. It would also look for the files and resolve the seeds, as .ci/programs/pods.py does.
+        // Unlike the help, this notices a missing flag. It would also look for the files and resolve the seeds, as `.ci/full deploy` does.
         let is_local = |flag: &&str| {
             !["=/", "--listen=", "--join="]
                 .iter()

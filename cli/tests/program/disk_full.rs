@@ -9,9 +9,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use funk_harness::Signal;
+use funk_harness::arguments;
+use funk_harness::fleet::{Fleet, Site};
 use funk_harness::process::Running;
 
-use crate::common::{Node, Ran, Scratch, free, until};
+use crate::common::{Node, Ran, Scratch, all_operational, until};
 use crate::skip::skip;
 
 /// Keeps a mount namespace with a small file system in it.
@@ -23,7 +26,7 @@ struct SmallDisk {
 impl SmallDisk {
     /// 1 MiB at `dir`; or why there is none.
     fn mount(dir: &str) -> Result<Self, String> {
-        fs::create_dir(dir).map_err(|error| error.to_string())?;
+        fs::create_dir_all(dir).map_err(|error| error.to_string())?;
         let script = "mount -t tmpfs -o size=1m funk \"$1\" && echo mounted && exec sleep 600";
         let mut command = Command::new("unshare");
         let command = command.args([
@@ -81,53 +84,37 @@ const SHARDS: u32 = 16;
 /// Three nodes, the third of them on the small disk.
 struct Three<'a> {
     scratch: &'a Scratch,
-    small: &'a SmallDisk,
-    addrs: [String; 3],
+    fleet: Fleet<'a>,
+    /// The command by way of which the third node sees its disk.
+    way: Vec<String>,
 }
 
 impl<'a> Three<'a> {
-    fn new(scratch: &'a Scratch, small: &'a SmallDisk) -> Self {
+    fn new(scratch: &'a Scratch, small: &SmallDisk) -> Self {
+        let mut fleet = Fleet::new(scratch, 3, None).durable(SHARDS);
+        assert_eq!(fleet.data_dir(2), small.dir);
+        let way = arguments!["nsenter", "--mount", "--target", small.holder.0.id()];
+        let mut site = Site::here(fleet.address(2));
+        site.way.clone_from(&way);
+        fleet.move_to(2, site);
         Self {
             scratch,
-            small,
-            addrs: free(),
+            fleet,
+            way,
         }
-    }
-
-    fn arguments(&self, n: usize) -> Vec<String> {
-        let dir = match n {
-            2 => self.small.dir.clone(),
-            _ => self.scratch.join(&format!("disk-{n}")),
-        };
-        let (name, shards) = (format!("n{}", n + 1), SHARDS.to_string());
-        let (addr, join) = (&self.addrs[n], self.addrs.join(","));
-        let named = ["--name", &name, "--listen", addr, "--join", &join];
-        let expected = ["--bootstrap-expect", "3", "--shards", &shards];
-        let all = [&named[..], &expected[..], &["--data-dir", &dir]].concat();
-        all.into_iter().map(str::to_owned).collect()
     }
 
     fn start(&self, n: usize) -> Node {
-        let arguments = self.arguments(n);
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let holder = self.small.holder.0.id().to_string();
-        match n {
-            2 => {
-                let way = ["nsenter", "--mount", "--target", &holder];
-                self.scratch.node_by(&way, &arguments)
-            }
-            _ => self.scratch.node(&arguments),
-        }
+        self.fleet.launch(n, &[])
     }
 
     /// Runs the third node until it ends by itself.
     fn third_fails(&self) -> Ran {
-        let mut command = Command::new("nsenter");
-        let holder = self.small.holder.0.id().to_string();
+        let mut command = Command::new(&self.way[0]);
         command
-            .args(["--mount", "--target", &holder])
+            .args(&self.way[1..])
             .args([env!("CARGO_BIN_EXE_funk"), "node"])
-            .args(self.arguments(2))
+            .args(self.fleet.arguments(2))
             .env("XDG_DATA_HOME", self.scratch.join("data"))
             .stdin(Stdio::null());
         command.output().unwrap().into()
@@ -135,7 +122,7 @@ impl<'a> Three<'a> {
 
     /// By way of the first two.
     fn increment(&self) {
-        let others = self.addrs[..2].join(",");
+        let others = format!("{},{}", self.fleet.address(0), self.fleet.address(1));
         let once = ["--increment", "--idempotent", "apples"];
         let call = [&["call", "--connect", &others], &once[..]].concat();
         self.scratch.funk(&call).succeeds();
@@ -144,23 +131,25 @@ impl<'a> Three<'a> {
     /// Waits until the third node has caught up: its own copy has this value.
     fn third_has(&self, value: u64) {
         let mut shards = (0..SHARDS).map(|shard| shard.to_string()).cycle();
+        let third = self.fleet.address(2).to_string();
         let look = || {
             let shard = shards.next().unwrap();
             let of = ["--replica", &shard, "apples", "--json"];
-            let call = [&["call", "--connect", &self.addrs[2]], &of[..]].concat();
+            let call = [&["call", "--connect", &third], &of[..]].concat();
             self.scratch.funk(&call).json().remove(0)
         };
         until(look, |seen| seen["owner"] == "n3" && seen["value"] == value);
     }
 }
 
-/// 1 MiB; `None`, and said so: not on this machine.
+/// 1 MiB, at the data directory of a third node; `None`, and said so: not on this machine.
 fn small_disk(scratch: &Scratch) -> Option<SmallDisk> {
-    let mounted = SmallDisk::mount(&scratch.join("small"));
+    let mounted = SmallDisk::mount(&scratch.join("nodes/n3"));
     mounted.inspect_err(|why| skip("tmpfs", why)).ok()
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_node_on_a_full_disk_stops_the_others_go_on_and_it_comes_back() {
     let scratch = Scratch::new("disk-full");
     let Some(small) = small_disk(&scratch) else {
@@ -168,7 +157,7 @@ fn a_node_on_a_full_disk_stops_the_others_go_on_and_it_comes_back() {
     };
     let three = Three::new(&scratch, &small);
     let mut nodes: Vec<Node> = (0..3).map(|n| three.start(n)).collect();
-    nodes.iter_mut().for_each(Node::operational);
+    all_operational(&mut nodes);
     three.increment();
     small.fill();
     // The file system's last page has room for some.
@@ -177,7 +166,7 @@ fn a_node_on_a_full_disk_stops_the_others_go_on_and_it_comes_back() {
     }
     let mut third = nodes.pop().unwrap();
     assert_eq!(third.event("stopped")["reason"], "failed");
-    assert_eq!(third.ended().code(), Some(1));
+    assert_eq!(third.wait().code(), Some(1));
     third.logs(&[
         "No space left on device",
         "free some disk space, then restart the node",
@@ -205,11 +194,11 @@ fn a_node_that_may_not_write_to_its_directory_does_not_start_until_it_may() {
     refused();
     small.remount("remount,rw");
     let mut nodes: Vec<Node> = (0..3).map(|n| three.start(n)).collect();
-    nodes.iter_mut().for_each(Node::operational);
+    all_operational(&mut nodes);
     three.increment();
     let mut third = nodes.pop().unwrap();
-    third.signal("KILL");
-    third.ended();
+    third.signal(Signal::KILL);
+    third.wait();
     small.remount("remount,ro");
     refused();
     three.increment();

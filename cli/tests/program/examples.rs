@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use funk_harness::process::built;
+
 use crate::common::Scratch;
 
 const EXAMPLE: &str = include_str!("../../examples/shortest.rs");
@@ -18,11 +20,7 @@ fn the_documentation_shows_the_example_as_it_is() {
 
 /// What an example prints, run in this folder.
 fn run(name: &str, scratch: &Scratch) -> String {
-    let test = std::env::current_exe().unwrap();
-    let profile = test.parent().and_then(|deps| deps.parent()).unwrap();
-    let example = profile
-        .join("examples")
-        .join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
+    let example = built("examples").join(name);
     assert!(
         example.exists(),
         "{} is not built: run `cargo build --examples` first",

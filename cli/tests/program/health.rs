@@ -1,21 +1,23 @@
 //! `funk node --http`: what probes and monitoring ask.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
+use funk_harness::http::send;
 use serde_json::Value;
 
 use crate::common::{Scratch, until};
 
 /// The status line and the body.
 fn get(addr: &str, host: &str, path: &str) -> (String, String) {
-    let mut stream = TcpStream::connect(addr).unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.lines().next().unwrap().to_owned(), body.to_owned())
+    let response = send(
+        addr,
+        &format!("GET {path}"),
+        &format!("Host: {host}\r\n"),
+        b"",
+    )
+    .read();
+    (
+        response.head.lines().next().unwrap().to_owned(),
+        response.text(),
+    )
 }
 
 #[test]
@@ -24,8 +26,7 @@ fn a_node_answers_probes_and_shows_its_status() {
     let test_dir = ["--name", "n1", "--listen", "127.0.0.1:0"];
     let http = ["--http", "0", "--http-host", "n1.example"];
     let mut node = scratch.node(&[&test_dir[..], &http].concat());
-    let serves = node.event("serves_health");
-    let addr = serves["addr"].as_str().unwrap().to_owned();
+    let addr = node.address("serves_health");
     assert!(addr.starts_with("127.0.0.1:"), "a port alone is private");
     node.operational();
     for path in ["/livez", "/readyz", "/settledz"] {

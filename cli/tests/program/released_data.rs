@@ -6,6 +6,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use funk::{Epoch, FencedDir, FencedError};
+use funk_harness::fleet::{Fleet, Site};
 use serde_json::{Value, json};
 
 use crate::common::Scratch;
@@ -24,6 +25,13 @@ pub(crate) fn unpack(name: &str, into: &Path) {
     let mut unpacked = Vec::new();
     lzma_rs::xz_decompress(&mut packed, &mut unpacked).unwrap();
     tar::Archive::new(&unpacked[..]).unpack(into).unwrap();
+}
+
+/// The three nodes whose released directories are in `folder`, at the addresses that their logs name. Claim
+/// [`FixedPorts::Released`](funk_harness::ports::FixedPorts::Released) before you start them.
+pub(crate) fn released_fleet<'a>(scratch: &'a Scratch, folder: &str) -> Fleet<'a> {
+    let sites = (8201..=8203).map(|port| Site::here(([127, 0, 0, 1], port).into()));
+    Fleet::at(scratch, sites, None).shards(64).stored_in(folder)
 }
 
 #[test]

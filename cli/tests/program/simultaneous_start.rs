@@ -93,11 +93,13 @@ fn three() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn five() {
     rounds(5);
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn nine() {
     rounds(9);
 }

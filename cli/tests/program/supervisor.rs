@@ -3,6 +3,8 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
+use funk_harness::Signal;
+
 use crate::common::Scratch;
 
 /// Ends what would hang; no test measures time.
@@ -32,8 +34,8 @@ fn the_service_manager_hears_when_a_node_serves_and_when_it_leaves() {
         &["--name", "n1", "--listen", "127.0.0.1:0"],
     );
     assert!(told(&socket, "READY=1").contains("STATUS=operational"));
-    node.signal("TERM");
+    node.signal(Signal::TERM);
     // Ten seconds to leave, and ten more.
     assert!(told(&socket, "STOPPING=1").contains("EXTEND_TIMEOUT_USEC=20000000"));
-    assert_eq!(node.ended().code(), Some(0));
+    assert_eq!(node.wait().code(), Some(0));
 }

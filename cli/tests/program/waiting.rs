@@ -2,7 +2,10 @@
 
 use std::net::UdpSocket;
 
-use crate::common::{Node, Scratch, free};
+use funk_harness::Signal;
+use funk_harness::fleet::Fleet;
+
+use crate::common::{Scratch, all_operational, free};
 use crate::skip::skip;
 
 #[test]
@@ -24,26 +27,22 @@ fn a_node_that_finds_no_cluster_says_so_and_is_not_ready() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn when_most_nodes_have_lost_their_memory_it_is_said_and_the_last_one_has_everything() {
     let scratch = Scratch::new("memory-lost");
-    let addrs: [String; 3] = free();
-    let join = addrs.join(",");
-    let start_with = |n: usize, more: &[&str]| -> Node {
-        let (name, listen) = (format!("n{}", n + 1), addrs[n].as_str());
-        let named = ["--name", &name, "--listen", listen, "--join", &join];
-        scratch.node(&[&named[..], &["--bootstrap-expect", "3"], more].concat())
-    };
-    let start = |n| start_with(n, &[]);
+    let fleet = Fleet::new(&scratch, 3, None);
+    let (join, third) = (fleet.addresses(), fleet.address(2).to_string());
+    let start = |n| fleet.launch(n, &[]);
     let mut nodes = [0, 1, 2].map(start);
-    nodes.iter_mut().for_each(Node::operational);
+    all_operational(&mut nodes);
     let apples = ["call", "--connect", &join, "apples"];
     let increment = ["--increment", "--idempotent", "--count", "10"];
     scratch.funk(&[&apples[..], &increment].concat()).succeeds();
-    let ready = ["status", "--connect", &addrs[2], "--ready"];
+    let ready = ["status", "--connect", &third, "--ready"];
     scratch.funk(&ready).succeeds();
     for node in &mut nodes[..2] {
-        node.signal("KILL");
-        node.ended();
+        node.signal(Signal::KILL);
+        node.wait();
     }
     let mut others = [0, 1].map(start);
     nodes[2].logs(&[
@@ -54,16 +53,16 @@ fn when_most_nodes_have_lost_their_memory_it_is_said_and_the_last_one_has_everyt
     scratch.funk(&ready).fails(3, &["n3 is not ready"]);
 
     let [_, _, mut last] = nodes;
-    last.signal("USR1");
+    last.signal(Signal::USR1);
     let saved = last.event("saved");
     let dir = saved["dir"].as_str().unwrap();
-    last.signal("KILL");
-    last.ended();
+    last.signal(Signal::KILL);
+    last.wait();
     let recover = ["recover", "--data-dir", dir, "--force-new-cluster", "--yes"];
     scratch.funk(&recover).succeeds();
-    let mut last = start_with(2, &["--data-dir", dir]);
+    let mut last = fleet.launch(2, &["--data-dir", dir]);
     last.operational();
-    others.iter_mut().for_each(Node::operational);
+    all_operational(&mut others);
     let text = scratch.funk(&[&apples[..], &["--get"]].concat()).succeeds();
     assert!(text.starts_with("apples = 10"), "{text}");
 }

@@ -3,7 +3,7 @@
 use funk_harness::ports::FixedPorts;
 use serde_json::Value;
 
-use crate::common::{Node, Scratch, until};
+use crate::common::{Node, Scratch, all_operational, until};
 
 /// Somebody at a terminal of the machine.
 struct Operator<'a> {
@@ -42,7 +42,7 @@ fn a_cluster_is_planned_changed_and_explained() {
     let scratch = Scratch::new("walkthrough");
     let start = |name: &str| scratch.node(&["--name", name]);
     let mut nodes: Vec<Node> = ["n1", "n2", "n3", "n4", "n5"].map(start).into();
-    nodes.iter_mut().for_each(Node::operational);
+    all_operational(&mut nodes);
     let operator = Operator {
         scratch: &scratch,
         connect: nodes[0].addr.to_string(),
@@ -115,7 +115,7 @@ fn a_cluster_is_planned_changed_and_explained() {
     );
     // One that runs hands its shards over, and ends well.
     operator.one(&["remove", "n6"]);
-    assert_eq!(nodes.pop().unwrap().ended().code(), Some(0));
+    assert_eq!(nodes.pop().unwrap().wait().code(), Some(0));
     assert_eq!(operator.reasons()[0], "n6 leaves");
 
     let events = operator.ctl(&["events", "--last", "1000"]);
@@ -242,8 +242,7 @@ fn settings_come_from_flags_variables_and_a_file() {
     let data = ["--config", &file, "--data-dir", &dir];
     let mut node = scratch.node(&[&["--name", "n7"], &data[..]].concat());
     node.operational();
-    node.signal("TERM");
-    assert!(node.ended().success());
+    node.terminate();
     let mut node = scratch.node(&data);
     node.operational();
     let status = scratch.funk(&[

@@ -25,6 +25,5 @@ pub fn authority(test_dir: &TestDir, folder: &str, nodes: &[&str]) -> PathBuf {
 }
 
 fn funk_ca(test_dir: &TestDir, arguments: Vec<String>) {
-    let mut process = Process::start(test_dir, "ca", &arguments);
-    assert!(process.wait().success(), "{}", process.describe());
+    Process::start(test_dir, "ca", &arguments).succeeds();
 }

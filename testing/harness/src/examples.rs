@@ -123,9 +123,7 @@ impl Nodes {
     /// Sends SIGTERM, and waits for a successful exit.
     pub fn terminate(&mut self, n: u16) {
         let mut node = self.running.remove(&n).unwrap();
-        node.signal(Signal::TERM);
-        let status = tokio::task::block_in_place(|| node.wait());
-        assert!(status.success(), "{status}: {}", node.describe());
+        tokio::task::block_in_place(|| node.terminate());
     }
 
     /// Sends SIGKILL to all of these before it waits for any.

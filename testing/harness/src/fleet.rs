@@ -1,14 +1,18 @@
-//! Nodes of one cluster as processes, and what they say about themselves.
+//! The nodes of one cluster: their names, addresses and data directories, their processes, and what they say about themselves.
+//!
+//! A fleet runs `funk node` itself. A test that runs proxies starts each with [`Fleet::flags`], and keeps it beside its program.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use funk::NodeStatus;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::ports::free_address;
 use super::process::{PATIENCE, Process, funk};
+use super::program;
 use super::test_dir::TestDir;
 use crate::arguments;
 
@@ -25,7 +29,7 @@ pub struct Site {
 
 impl Site {
     /// On this machine.
-    fn here(address: SocketAddr) -> Self {
+    pub fn here(address: SocketAddr) -> Self {
         Self {
             address,
             told: arguments!["--listen", address],
@@ -52,8 +56,8 @@ pub struct Fleet<'a> {
     tls: Option<PathBuf>,
     /// `None`: as many as the program has without being told.
     shards: Option<u32>,
-    /// Whether each node has a data directory of its own.
-    durable: bool,
+    /// The folder of the data directories. `None`: the nodes have none.
+    folder: Option<PathBuf>,
     /// How long leaving may take, in seconds; `None`: as long as the program has it.
     leaves_within: Option<u32>,
     /// The build of `funk` that the next processes run.
@@ -80,7 +84,7 @@ impl<'a> Fleet<'a> {
             joins: None,
             tls,
             shards: None,
-            durable: false,
+            folder: None,
             leaves_within: None,
             program: funk().to_owned(),
         };
@@ -122,11 +126,30 @@ impl<'a> Fleet<'a> {
 
     /// The same with data directories and so many shards.
     pub fn durable(self, shards: u32) -> Self {
-        Self {
-            shards: Some(shards),
-            durable: true,
-            ..self
-        }
+        self.shards(shards).stored_in("nodes")
+    }
+
+    pub fn shards(mut self, shards: u32) -> Self {
+        self.shards = Some(shards);
+        self
+    }
+
+    /// The same with data directories, which are named after the nodes, in this folder of the test.
+    pub fn stored_in(mut self, folder: &str) -> Self {
+        self.folder = Some(self.test_dir.folder().join(folder));
+        self
+    }
+
+    /// The same, but only the first `count` nodes may form a cluster.
+    pub fn founders(mut self, count: usize) -> Self {
+        self.founders = count;
+        self
+    }
+
+    /// The same, but the first node forms the cluster alone, and the others know only its address.
+    pub fn growing(mut self) -> Self {
+        self.joins(self.address(0).to_string());
+        self.founders(1)
     }
 
     pub fn len(&self) -> usize {
@@ -151,24 +174,41 @@ impl<'a> Fleet<'a> {
         addresses.join(",")
     }
 
-    /// Starts one more process that wants to be a node of this cluster.
-    pub fn spawn(&self, name: &str, address: SocketAddr, tls: Option<&PathBuf>) -> Process {
-        self.spawn_at(&Site::here(address), name, self.founders, tls)
+    pub fn data_dir(&self, node: usize) -> String {
+        let folder = self.folder.as_ref().expect("the fleet is durable");
+        folder.join(self.name(node)).display().to_string()
     }
 
-    fn spawn_at(&self, site: &Site, name: &str, expect: usize, tls: Option<&PathBuf>) -> Process {
-        let joins = self.joins.clone().unwrap_or_else(|| self.addresses());
-        let mut arguments = arguments![
-            "node",
-            "--name",
-            name,
-            "--join",
-            joins,
-            "--bootstrap-expect",
-            expect,
-            "--json",
-        ];
+    /// The flags that make a process this node, separated by spaces.
+    pub fn flags(&self, node: usize) -> String {
+        self.arguments(node).join(" ")
+    }
+
+    /// The same as a list.
+    pub fn arguments(&self, node: usize) -> Vec<String> {
+        let Node { name, site, .. } = &self.nodes[node];
+        let expect = if node < self.founders {
+            self.founders
+        } else {
+            0
+        };
+        self.arguments_at(site, name, expect, self.tls.as_ref())
+    }
+
+    fn arguments_at(
+        &self,
+        site: &Site,
+        name: &str,
+        expect: usize,
+        tls: Option<&PathBuf>,
+    ) -> Vec<String> {
+        let mut arguments = arguments!["--name", name];
         arguments.extend(site.told.iter().cloned());
+        // A node that is told of no others does not spend time looking for them.
+        if self.len() > 1 || self.joins.is_some() {
+            let joins = self.joins.clone().unwrap_or_else(|| self.addresses());
+            arguments.extend(arguments!["--join", joins, "--bootstrap-expect", expect]);
+        }
         if let Some(tls) = tls {
             arguments.extend(arguments!["--tls", tls.display()]);
         }
@@ -179,22 +219,43 @@ impl<'a> Fleet<'a> {
             // Upgrade tests also start older programs, which know only this spelling.
             arguments.extend(arguments!["--drain-timeout", seconds]);
         }
-        if self.durable {
-            let dir = self.test_dir.folder().join(format!("disk-{name}"));
-            arguments.extend(arguments!["--data-dir", dir.display()]);
+        if let Some(folder) = &self.folder {
+            arguments.extend(arguments!["--data-dir", folder.join(name).display()]);
         }
-        Process::start_program(&self.program, &site.way, self.test_dir, name, &arguments)
+        arguments
     }
 
+    /// Starts one more process that wants to be a node of this cluster.
+    pub fn spawn(&self, name: &str, address: SocketAddr, tls: Option<&PathBuf>) -> Process {
+        let arguments = self.arguments_at(&Site::here(address), name, self.founders, tls);
+        self.spawn_by(&[], name, arguments)
+    }
+
+    fn spawn_by(&self, way: &[String], name: &str, arguments: Vec<String>) -> Process {
+        let arguments = [arguments!["node", "--json"], arguments].concat();
+        Process::start_program(&self.program, way, self.test_dir, name, &arguments)
+    }
+
+    /// Starts a node without waiting for it.
     pub fn start(&mut self, node: usize) {
         let Node { name, site, .. } = &self.nodes[node];
-        let expect = if node < self.founders {
-            self.founders
-        } else {
-            0
-        };
-        let process = self.spawn_at(site, name, expect, self.tls.as_ref());
+        let process = self.spawn_by(&site.way, name, self.arguments(node));
         self.nodes[node].process = Some(process);
+    }
+
+    /// Starts a node of the program under test with `more` flags, and waits until it listens. The caller keeps its process.
+    pub fn launch(&self, node: usize, more: &[&str]) -> program::Node {
+        let way = Vec::from_iter(self.nodes[node].site.way.iter().map(String::as_str));
+        let own = self.arguments(node);
+        let own = Vec::from_iter(own.iter().map(String::as_str));
+        let arguments = [&["node", "--json"], &own[..], more].concat();
+        program::Node::start(self.test_dir, &way, &arguments)
+    }
+
+    /// The same, but the fleet keeps the process.
+    pub fn run(&mut self, node: usize, more: &[&str]) -> &mut Process {
+        let process = self.launch(node, more).process;
+        self.nodes[node].process.insert(process)
     }
 
     pub fn start_all(&mut self) {
@@ -230,18 +291,17 @@ impl<'a> Fleet<'a> {
 
     /// SIGTERM; returns when the node has left.
     pub fn leave(&mut self, node: usize) {
-        let process = self.take(node);
-        process.signal(Signal::TERM);
-        wait_left(process);
+        self.take(node).terminate();
     }
 
     /// SIGTERM to all, one right after the other; returns when all have left.
     pub fn leave_all(&mut self) -> Vec<Process> {
-        let processes: Vec<_> = (0..self.len()).map(|node| self.take(node)).collect();
+        let mut processes: Vec<_> = (0..self.len()).map(|node| self.take(node)).collect();
         for process in &processes {
             process.signal(Signal::TERM);
         }
-        processes.into_iter().map(wait_left).collect()
+        processes.iter_mut().for_each(Process::succeeds);
+        processes
     }
 
     /// Waits until the newest process of a node says that it is operational.
@@ -287,6 +347,14 @@ impl<'a> Fleet<'a> {
             last.unwrap_or_default(),
             self.describe()
         );
+    }
+
+    /// Asks a node until it says that the cluster is settled, and its status meets the further condition.
+    pub fn wait_settled(&self, node: usize, holds: impl Fn(&NodeStatus) -> bool) {
+        self.wait_status(node, "the cluster is settled", |status| {
+            let status: NodeStatus = serde_json::from_value(status.clone()).ok()?;
+            (status.settled().is_ok() && holds(&status)).then_some(())
+        });
     }
 
     /// The node that leads, as node `asked` sees it.
@@ -340,16 +408,6 @@ impl<'a> Fleet<'a> {
         let texts: Vec<_> = processes.map(Process::describe).collect();
         texts.join("\n")
     }
-}
-
-fn wait_left(mut process: Process) -> Process {
-    let status = process.wait();
-    assert!(
-        status.success(),
-        "a node that left: {status}\n{}",
-        process.describe()
-    );
-    process
 }
 
 /// Whether a word is meant, however it is capitalised.

@@ -2,12 +2,14 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
+use std::time::Duration;
 
-use crate::program::HANG;
+use crate::process::PATIENCE;
 
 /// One side of a connection.
 pub struct Peer(BufReader<TcpStream>);
 
+/// A request or a response. Its head includes the empty line.
 #[derive(Debug)]
 pub struct Message {
     pub head: String,
@@ -15,6 +17,18 @@ pub struct Message {
 }
 
 impl Message {
+    /// Reads a head, and the body if that has a length. `None`: the connection has ended first.
+    pub fn read_from(source: &mut impl BufRead) -> Option<Self> {
+        let mut message = Self {
+            head: read_to(source, "\r\n\r\n")?,
+            body: Vec::new(),
+        };
+        let length = message.header("content-length").unwrap_or("0");
+        message.body = vec![0; length.parse().unwrap()];
+        source.read_exact(&mut message.body).ok()?;
+        Some(message)
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
         let field = fields.find(|field| field.0.eq_ignore_ascii_case(name));
@@ -39,16 +53,29 @@ impl Message {
 impl Peer {
     pub fn new(stream: TcpStream) -> Self {
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(HANG)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
         Self(BufReader::new(stream))
     }
 
-    /// `request` is a method and a path, and each of `headers` ends with CRLF.
+    /// `None`: the connection is refused.
+    pub fn connect(address: &str) -> Option<Self> {
+        TcpStream::connect(address).ok().map(Self::new)
+    }
+
+    /// Sets how long a read may wait, in place of [`PATIENCE`].
+    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+        self.0.get_ref().set_read_timeout(timeout).unwrap();
+        self
+    }
+
+    /// `request` is a method and a path, and each of `headers` ends with CRLF. The host is `test`, unless they begin with `Host`.
     pub fn request(&mut self, request: &str, headers: &str, body: &[u8]) -> Option<()> {
+        let host = match headers.starts_with("Host:") {
+            true => "",
+            false => "Host: test\r\n",
+        };
         let length = body.len();
-        let head = format!(
-            "{request} HTTP/1.1\r\nHost: test\r\n{headers}Content-Length: {length}\r\n\r\n"
-        );
+        let head = format!("{request} HTTP/1.1\r\n{host}{headers}Content-Length: {length}\r\n\r\n");
         let bytes = [head.as_bytes(), body].concat();
         self.0.get_mut().write_all(&bytes).ok()
     }
@@ -68,24 +95,11 @@ impl Peer {
 
     /// What arrives up to and including `end`, unless the connection ends first.
     pub fn read_to(&mut self, end: &str) -> Option<String> {
-        let mut text = String::new();
-        while !text.ends_with(end) {
-            self.0.read_line(&mut text).ok().filter(|read| *read > 0)?;
-        }
-        Some(text)
+        read_to(&mut self.0, end)
     }
 
-    /// A head, with the body if that has a length.
     pub fn try_read(&mut self) -> Option<Message> {
-        let head = self.read_to("\r\n\r\n")?;
-        let mut message = Message {
-            head,
-            body: Vec::new(),
-        };
-        let length = message.header("content-length").unwrap_or("0");
-        message.body = vec![0; length.parse().unwrap()];
-        self.0.read_exact(&mut message.body).ok()?;
-        Some(message)
+        Message::read_from(&mut self.0)
     }
 
     #[track_caller]
@@ -94,6 +108,16 @@ impl Peer {
     }
 }
 
+fn read_to(source: &mut impl BufRead, end: &str) -> Option<String> {
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(end.as_bytes()) {
+        let read = source.read_until(b'\n', &mut bytes);
+        read.ok().filter(|read| *read > 0)?;
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Sends a request on a new connection, as [`Peer::request`] does.
 pub fn send(address: &str, request: &str, headers: &str, body: &[u8]) -> Peer {
     let mut peer = Peer::new(TcpStream::connect(address).unwrap());
     peer.request(request, headers, body).unwrap();
@@ -105,4 +129,27 @@ pub fn send_to(method: &str, url: &str, headers: &str, body: &[u8]) -> Peer {
     let (address, path) = url["http://".len()..].split_once('/').unwrap();
     assert!(address.starts_with("127.0.0.1:"), "{url}");
     send(address, &format!("{method} /{path}"), headers, body)
+}
+
+/// The response to a GET, with a host that the ports for probes accept. `None`: nothing has responded.
+pub fn get(address: &str, path: &str) -> Option<Message> {
+    let mut peer = Peer::connect(address)?;
+    peer.request(&format!("GET {path}"), "Host: localhost\r\n", b"")?;
+    peer.try_read()
+}
+
+/// Opens a connection and sends exactly this text, for tests that depend on the bytes.
+pub fn send_raw(address: &str, text: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.write_all(text.as_bytes()).unwrap();
+    stream
+}
+
+/// Reads until the peer closes the connection.
+#[track_caller]
+pub fn rest(mut stream: impl Read) -> String {
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).unwrap();
+    String::from_utf8_lossy(&bytes).into_owned()
 }

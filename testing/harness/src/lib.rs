@@ -6,10 +6,13 @@
 //! | module | starts |
 //! | --- | --- |
 //! | [`program`] | single commands, nodes and proxies of `funk` |
-//! | [`fleet`], [`load`] | a cluster of `funk node`, and `funk call` against it |
+//! | [`fleet`] | the nodes of a cluster: their names, seeds and data directories, and the waits until they are settled |
+//! | [`load`] | `funk call` against a fleet |
 //! | [`examples`] | the nodes of an example, on its fixed ports |
 //! | [`postgres_server`] | PostgreSQL and PgBouncer |
 //! | `browser` | Chromium |
+//!
+//! [`ports`] keeps tests off each other's ports, also across test programs. [`http`] sends plain requests.
 #![cfg(unix)]
 #![allow(clippy::disallowed_methods, reason = "the tests are outside the nodes")]
 #![allow(

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::test_dir::TestDir;
 use super::transcript::Transcript;
@@ -19,6 +20,12 @@ pub fn funk() -> &'static str {
         std::env::var_os("FUNK_TEST_PROGRAM").map_or_else(|| built("funk"), PathBuf::from)
     });
     PATH.to_str().expect("the program's path is UTF-8")
+}
+
+/// The program of the last release, for tests of upgrades.
+pub fn released_funk() -> String {
+    std::env::var("FUNK_RELEASED_PROGRAM")
+        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release")
 }
 
 /// A program that cargo has built together with the running test, such as `examples/carts`.
@@ -54,20 +61,17 @@ pub struct Process {
     name: String,
     pub stdout: Transcript,
     pub stderr: Transcript,
+    /// The first line of standard output that no search for an event has passed.
+    next_event: usize,
 }
 
 impl Process {
     /// Runs `funk` with these arguments. The user's data directory is the test's own.
     pub fn start(test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
-        Self::start_by(test_dir.way(), test_dir, name, arguments)
+        Self::start_program(funk(), test_dir.way(), test_dir, name, arguments)
     }
 
-    /// The same by way of another command than the others of this place.
-    pub fn start_by(way: &[String], test_dir: &TestDir, name: &str, arguments: &[String]) -> Self {
-        Self::start_program(funk(), way, test_dir, name, arguments)
-    }
-
-    /// The same with any build of `funk`.
+    /// The same with any build of `funk`, and by way of any command that ends as what it is given.
     pub fn start_program(
         program: &str,
         way: &[String],
@@ -106,6 +110,7 @@ impl Process {
             stderr: Transcript::record(stderr, file("err")),
             name: name.to_owned(),
             child: Running(child),
+            next_event: 0,
         }
     }
 
@@ -144,6 +149,20 @@ impl Process {
         self.end();
     }
 
+    /// Sends SIGTERM, and waits for a successful exit.
+    #[track_caller]
+    pub fn terminate(&mut self) {
+        self.signal(Signal::TERM);
+        self.succeeds();
+    }
+
+    /// Waits for a successful exit.
+    #[track_caller]
+    pub fn succeeds(&mut self) {
+        let status = self.wait();
+        assert!(status.success(), "{status}: {}", self.describe());
+    }
+
     /// Waits until it ends by itself.
     pub fn wait(&mut self) -> ExitStatus {
         self.wait_for(PATIENCE)
@@ -161,6 +180,51 @@ impl Process {
         // Everything that it printed has been read.
         self.stdout.wait_closed(PATIENCE);
         self.stderr.wait_closed(PATIENCE);
+    }
+}
+
+/// What the program reports.
+impl Process {
+    /// Waits for the next event of this name, of a program with `--json`. Others before it are skipped.
+    #[track_caller]
+    pub fn event(&mut self, name: &str) -> Value {
+        self.event_where(|event| event["event"] == name)
+    }
+
+    #[track_caller]
+    pub fn event_where(&mut self, holds: impl Fn(&Value) -> bool) -> Value {
+        let found = self.stdout.wait(self.next_event, PATIENCE, |line| {
+            self.next_event += 1;
+            Some(serde_json::from_str(line).expect(line)).filter(&holds)
+        });
+        let Some(event) = found else {
+            panic!("the event did not occur in {}", self.describe());
+        };
+        event
+    }
+
+    #[track_caller]
+    pub fn operational(&mut self) {
+        self.event_where(|event| event["event"] == "state_changed" && event["to"] == "operational");
+    }
+
+    /// The address in the next event of this name, such as `serves_http`.
+    #[track_caller]
+    pub fn address(&mut self, event: &str) -> String {
+        self.event(event)["addr"].as_str().unwrap().to_owned()
+    }
+
+    /// Everything on standard error so far.
+    pub fn log(&self) -> String {
+        self.stderr.text()
+    }
+
+    /// Waits until one line of the log has all of these.
+    #[track_caller]
+    pub fn logs(&self, texts: &[&str]) {
+        let all = |line: &str| texts.iter().all(|text| line.contains(text)).then_some(());
+        let found = self.stderr.wait(0, PATIENCE, all);
+        assert!(found.is_some(), "{texts:?} is not in {}", self.log());
     }
 }
 

@@ -3,13 +3,15 @@
 use std::fmt::Debug;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::process::{ChildStdout, Command, ExitStatus, Output, Stdio};
+use std::process::{ChildStdout, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::fleet::Fleet;
 use crate::ports::free_address;
 pub use crate::process::PATIENCE as HANG;
 use crate::process::{Process, funk};
@@ -71,19 +73,7 @@ impl Scratch {
     }
 
     pub fn command(&self, arguments: &[&str]) -> Command {
-        self.command_by(&[], arguments)
-    }
-
-    fn command_by(&self, way: &[&str], arguments: &[&str]) -> Command {
-        let words = [way, &[funk()], arguments].concat();
-        let mut command = Command::new(words[0]);
-        command
-            .args(&words[1..])
-            .env("XDG_DATA_HOME", self.join("data"))
-            .env("TMPDIR", self.path())
-            .env_remove("FUNK_LOG")
-            .stdin(Stdio::null());
-        command
+        command(self, &[], arguments)
     }
 
     /// Runs the program to its end.
@@ -98,22 +88,10 @@ impl Scratch {
 
     /// Three nodes, n1 to n3, that know each other's addresses, once they are operational.
     pub fn three(&self, shards: u32) -> Vec<Node> {
-        let addrs: [String; 3] = free();
-        let (join, shards) = (addrs.join(","), shards.to_string());
-        let start = |n: usize| {
-            let (name, listen) = (format!("n{}", n + 1), addrs[n].as_str());
-            let names = ["--name", &name, "--listen", listen];
-            let others = ["--join", &join, "--bootstrap-expect", "3", "--shards"];
-            self.node(&[&names[..], &others, &[&shards]].concat())
-        };
-        let mut nodes: Vec<Node> = (0..3).map(start).collect();
-        nodes.iter_mut().for_each(Node::operational);
+        let fleet = Fleet::new(self, 3, None).shards(shards);
+        let mut nodes = Vec::from_iter((0..3).map(|node| fleet.launch(node, &[])));
+        all_operational(&mut nodes);
         nodes
-    }
-
-    /// Starts `funk proxy` and waits until its node listens.
-    pub fn proxy(&self, arguments: &[&str]) -> Node {
-        self.start(&[], &[&["proxy", "--json"], arguments].concat())
     }
 
     /// Starts a node by way of a program that ends as `funk`.
@@ -121,23 +99,43 @@ impl Scratch {
         self.start(way, &[&["node", "--json"], arguments].concat())
     }
 
-    pub fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
-        let mut command = self.command_by(way, arguments);
-        // Both kinds of runtime, however many processors this machine has.
-        let threads = if arguments.contains(&"n2") { "2" } else { "1" };
-        command.env("TOKIO_WORKER_THREADS", threads);
-        let mut node = Node {
-            process: Process::spawn(command, &self.0, "node"),
-            addr: ([127, 0, 0, 1], 0).into(),
-            boot: String::new(),
-            next_event: 0,
-            logged: String::new(),
-        };
-        let listening = node.event("listening");
-        node.addr = listening["addr"].as_str().unwrap().parse().unwrap();
-        node.boot = listening["boot"].as_str().unwrap().to_owned();
-        node
+    /// Starts `funk proxy` with flags that are separated by spaces. Returns it and its address for HTTP clients, once it has one.
+    pub fn proxy(&self, flags: &str) -> (Node, String) {
+        self.proxy_by(&[], flags)
     }
+
+    /// The same by way of a program that ends as `funk`.
+    pub fn proxy_by(&self, way: &[&str], flags: &str) -> (Node, String) {
+        let arguments = format!("proxy --json --http 127.0.0.1:0 {flags}");
+        let mut node = self.start(way, &Vec::from_iter(arguments.split_whitespace()));
+        let http = node.address("serves_http");
+        (node, http)
+    }
+
+    /// Starts any command that runs a node, and waits until that listens.
+    pub fn start(&self, way: &[&str], arguments: &[&str]) -> Node {
+        Node::start(self, way, arguments)
+    }
+}
+
+impl Deref for Scratch {
+    type Target = TestDir;
+
+    fn deref(&self) -> &TestDir {
+        &self.0
+    }
+}
+
+fn command(test_dir: &TestDir, way: &[&str], arguments: &[&str]) -> Command {
+    let words = [way, &[funk()], arguments].concat();
+    let mut command = Command::new(words[0]);
+    command
+        .args(&words[1..])
+        .env("XDG_DATA_HOME", test_dir.folder().join("data"))
+        .env("TMPDIR", test_dir.folder())
+        .env_remove("FUNK_LOG")
+        .stdin(Stdio::null());
+    command
 }
 
 /// What a process came to.
@@ -185,70 +183,45 @@ impl Ran {
     }
 }
 
-/// A node in a process. Killed when dropped.
+/// The process of a node that listens.
 pub struct Node {
-    process: Process,
+    pub(crate) process: Process,
     pub addr: SocketAddr,
     pub boot: String,
-    next_event: usize,
-    logged: String,
 }
 
 impl Node {
-    /// The next event of this name; others before it are skipped.
-    #[track_caller]
-    pub fn event(&mut self, name: &str) -> Value {
-        self.event_where(|event| event["event"] == name)
+    pub(crate) fn start(test_dir: &TestDir, way: &[&str], arguments: &[&str]) -> Self {
+        let mut command = command(test_dir, way, arguments);
+        // Both kinds of runtime, however many processors this machine has.
+        let threads = if arguments.contains(&"n2") { "2" } else { "1" };
+        command.env("TOKIO_WORKER_THREADS", threads);
+        let mut process = Process::spawn(command, test_dir, "node");
+        let listening = process.event("listening");
+        Self {
+            process,
+            addr: listening["addr"].as_str().unwrap().parse().unwrap(),
+            boot: listening["boot"].as_str().unwrap().to_owned(),
+        }
     }
+}
 
-    #[track_caller]
-    pub fn event_where(&mut self, holds: impl Fn(&Value) -> bool) -> Value {
-        let found = self.process.stdout.wait(self.next_event, HANG, |line| {
-            self.next_event += 1;
-            Some(serde_json::from_str(line).expect(line)).filter(&holds)
-        });
-        let Some(event) = found else {
-            panic!("the event did not occur in {}", self.process.describe());
-        };
-        event
-    }
+impl Deref for Node {
+    type Target = Process;
 
-    #[track_caller]
-    pub fn operational(&mut self) {
-        self.event_where(|event| event["event"] == "state_changed" && event["to"] == "operational");
+    fn deref(&self) -> &Process {
+        &self.process
     }
+}
 
-    /// Everything on standard error so far.
-    pub fn log(&mut self) -> &str {
-        self.logged = self.process.stderr.text();
-        &self.logged
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Process {
+        &mut self.process
     }
+}
 
-    /// Waits until one line of the log has all of these.
-    #[track_caller]
-    pub fn logs(&mut self, texts: &[&str]) {
-        let all = |line: &str| texts.iter().all(|text| line.contains(text));
-        let found = self
-            .process
-            .stderr
-            .wait(0, HANG, |line| all(line).then_some(()));
-        assert!(found.is_some(), "{texts:?} is not in {}", self.log());
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.process.pid()
-    }
-
-    /// Sends a signal: TERM, STOP, ...
-    pub fn signal(&self, name: &str) {
-        let id = self.process.pid().to_string();
-        let sent = Command::new("kill").args(["-s", name, &id]).status();
-        assert!(sent.unwrap().success());
-    }
-
-    /// Waits for its end.
-    #[track_caller]
-    pub fn ended(&mut self) -> ExitStatus {
-        self.process.wait()
-    }
+/// Waits until each of these nodes is operational.
+#[track_caller]
+pub fn all_operational(nodes: &mut [Node]) {
+    nodes.iter_mut().for_each(|node| node.operational());
 }

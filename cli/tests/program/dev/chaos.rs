@@ -14,6 +14,7 @@ fn timeline(finished: &Value) -> Vec<[&str; 2]> {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_durable_counter_passes_and_the_same_faults_catch_one_in_memory() {
     let _alone = heavy();
     let Some(project) = Project::new("dev-chaos") else {
@@ -67,6 +68,7 @@ fn a_durable_counter_passes_and_the_same_faults_catch_one_in_memory() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn tests_that_end_before_any_fault_fail() {
     let _alone = heavy();
     let Some(project) = Project::new("dev-no-fault") else {

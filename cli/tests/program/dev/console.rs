@@ -1,9 +1,10 @@
 //! The console: its page in a real browser, the limits of its API, and who may use it.
 
 use funk_harness::browser::{Page, browser, line_with, word_with};
+use funk_harness::http::send_raw;
 use serde_json::{Value, json};
 
-use super::{Dev, Project, SERVER, ask, host, request, send};
+use super::{Dev, Project, SERVER, ask, host, request};
 use crate::common::{heavy, until};
 
 const HANDLERS: [&str; 4] = ["--timer", "/timer", "--inbox", "/inbox"];
@@ -111,6 +112,7 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
     let _alone = heavy();
     let (Some(project), Some((_browser, at))) = (Project::new("dev-job"), browser()) else {
@@ -145,6 +147,7 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_pages_show_failures_and_terms_but_no_internal_lines() {
     let _alone = heavy();
     let (Some(project), Some((_browser, at))) = (Project::new("dev-failures"), browser()) else {
@@ -282,7 +285,7 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
     assert_eq!(ask(&dev.console, "GET /nodes/n1/kill").0, 405);
     assert_eq!(dev.read("/status")["faults"], 0);
 
-    let live = send(
+    let live = send_raw(
         &production,
         "GET /console/live HTTP/1.0\r\nhost: localhost\r\n\r\n",
     );

@@ -3,8 +3,9 @@
 use std::net::TcpListener;
 
 use funk_harness::Signal;
+use funk_harness::http::send_raw;
 
-use super::{Project, SERVER, ask, exits, logs};
+use super::{Project, SERVER, ask, exits};
 use crate::common::until;
 
 /// The name and state of each process that runs in the project's directory, such as `(sleep) T`.
@@ -27,6 +28,7 @@ fn processes(project: &Project) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn no_process_is_left_behind() {
     let Some(project) = Project::new("dev-processes") else {
         return;
@@ -115,10 +117,11 @@ fn a_program_that_crashes_is_restarted_for_as_long_as_it_starts() {
         return;
     };
     let dev = project.start(&["--nodes", "1"], SERVER);
-    let crash = || super::send(&dev.address, "POST /crash HTTP/1.1\r\nhost: a\r\n\r\n");
+    let crash = || send_raw(&dev.address, "POST /crash HTTP/1.1\r\nhost: a\r\n\r\n");
     assert_eq!(dev.increment(), 1);
     let _request = crash();
-    logs(&dev.process, "the program of n1 exited (exit status: 3)");
+    dev.process
+        .logs(&["the program of n1 exited (exit status: 3)"]);
     until(
         || dev.read("/status"),
         |status| status["nodes"][0]["state"] == "running",

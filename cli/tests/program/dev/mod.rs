@@ -6,11 +6,10 @@ mod lifecycle;
 mod routes;
 mod serving;
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
 
+use funk_harness::http::{rest, send_raw};
 use funk_harness::process::{PATIENCE, Process, funk};
 use funk_harness::test_dir::TestDir;
 use serde_json::Value;
@@ -83,14 +82,6 @@ fn event(process: &Process, name: &str) -> Value {
 }
 
 #[track_caller]
-fn logs(process: &Process, text: &str) {
-    let found = process
-        .stderr
-        .wait(0, PATIENCE, |line| line.contains(text).then_some(()));
-    assert!(found.is_some(), "no {text:?} in {}", process.describe());
-}
-
-#[track_caller]
 fn exits(mut process: Process, status: i32, texts: &[&str]) {
     assert_eq!(
         process.wait().code(),
@@ -99,15 +90,8 @@ fn exits(mut process: Process, status: i32, texts: &[&str]) {
         process.describe()
     );
     for text in texts {
-        logs(&process, text);
+        process.logs(&[text]);
     }
-}
-
-fn send(address: &str, request: &str) -> TcpStream {
-    let mut socket = TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    socket.write_all(request.as_bytes()).unwrap();
-    socket
 }
 
 /// The status and the body of the response. `line` is a method and a path.
@@ -116,10 +100,7 @@ fn request(address: &str, line: &str, headers: &str, body: &str) -> (u16, String
         "{line} HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let mut response = String::new();
-    send(address, &request)
-        .read_to_string(&mut response)
-        .unwrap();
+    let response = rest(send_raw(address, &request));
     let (head, body) = response.split_once("\r\n\r\n").expect(line);
     (head[9..12].parse().unwrap(), body.to_owned())
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use funk_harness::process::{Process, funk};
 use serde_json::json;
 
-use super::{Project, exits, logs};
+use super::{Project, exits};
 
 const PROGRAM: &[&str] = &["python3", "declaring.py"];
 
@@ -57,7 +57,7 @@ fn an_explicit_route_wins_and_needs_no_declaration() {
         dev.act("n1", "restart");
         assert_eq!(dev.post("/users/ann/bob", ""), "None bob");
     }
-    logs(&dev.process, "only --route applies");
+    dev.process.logs(&["only --route applies"]);
 }
 
 #[test]

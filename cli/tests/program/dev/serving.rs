@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, ErrorKind, Read};
 
 use funk_harness::Signal;
+use funk_harness::http::send_raw;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio_tungstenite::tungstenite::{self, Message};
 
-use super::{Project, SERVER, ask, exits, logs, send};
+use super::{Project, SERVER, ask, exits};
 use crate::common::heavy;
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn state_survives_every_kind_of_stop() {
     let _alone = heavy();
     let Some(project) = Project::new("dev-state") else {
@@ -20,7 +22,7 @@ fn state_survives_every_kind_of_stop() {
     let dev = project.start(&[], SERVER);
     assert_eq!(dev.increment(), 1);
     for node in ["n1", "n2", "n3"] {
-        logs(&dev.process, &format!("{node} | listening"));
+        dev.process.logs(&[&format!("{node} | listening")]);
     }
     exits(
         project.spawn(&[], SERVER),
@@ -51,6 +53,7 @@ fn state_survives_every_kind_of_stop() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_address_avoids_paused_and_killed_nodes() {
     let _alone = heavy();
     let Some(project) = Project::new("dev-avoids") else {
@@ -62,7 +65,10 @@ fn the_address_avoids_paused_and_killed_nodes() {
         Vec::from_iter(names)
     };
     assert_eq!(reached(), ["n1", "n2", "n3"]);
-    let mut pooled = BufReader::new(send(&dev.address, "GET /node HTTP/1.1\r\nhost: a\r\n\r\n"));
+    let mut pooled = BufReader::new(send_raw(
+        &dev.address,
+        "GET /node HTTP/1.1\r\nhost: a\r\n\r\n",
+    ));
     let mut name = [0; 2];
     (&mut pooled)
         .lines()
@@ -106,7 +112,7 @@ fn the_address_carries_http2_events_and_websockets() {
         return;
     };
     let dev = project.start(&["--nodes", "1", "--access-log", "-"], SERVER);
-    let events = send(&dev.address, "GET /follow/ann HTTP/1.1\r\nhost: a\r\n\r\n");
+    let events = send_raw(&dev.address, "GET /follow/ann HTTP/1.1\r\nhost: a\r\n\r\n");
     let mut events = BufReader::new(events).lines().map(Result::unwrap);
     assert_eq!(events.next().unwrap(), "HTTP/1.1 200 OK");
     dev.post(
@@ -114,10 +120,10 @@ fn the_address_carries_http2_events_and_websockets() {
         r#"[{"method": "POST", "path": "/logs/events", "text": "hello"}]"#,
     );
     assert!(events.any(|line| line == "data: hello"));
-    logs(&dev.process, r#""path":"/batch/ann""#);
+    dev.process.logs(&[r#""path":"/batch/ann""#]);
 
     let (mut socket, _) =
-        tungstenite::client("ws://localhost/socket/ann", send(&dev.address, "")).unwrap();
+        tungstenite::client("ws://localhost/socket/ann", send_raw(&dev.address, "")).unwrap();
     socket.send(Message::text("echo")).unwrap();
     assert_eq!(socket.read().unwrap(), Message::text("echo"));
 
@@ -150,10 +156,8 @@ fn the_file_of_a_deployment_can_be_used() {
          cluster = 'shop'\nshards = 5\nshutdown-timeout = 7.5\ntag = ['zone=a']\nroute = ['/durable key=path:1', '/node key=none']",
     );
     let dev = project.start(&["--nodes", "1", "--http", "0", "--data-dir", "."], SERVER);
-    logs(
-        &dev.process,
-        "ignoring data-dir (funk.toml), join (funk.toml)",
-    );
+    dev.process
+        .logs(&["ignoring data-dir (funk.toml), join (funk.toml)"]);
     assert_eq!(dev.increment(), 1);
     let status = dev.read("/status");
     assert_eq!(status["cluster"], "shop");

@@ -5,11 +5,12 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
+use funk_harness::http::rest;
 use http::{Method, Request};
 use http_body_util::BodyExt;
 
 use super::message;
-use super::single::{Single, read_through, rest, run};
+use super::single::{Single, read_through, run};
 use super::world::post;
 use crate::common::{HANG, Scratch, until};
 

@@ -7,6 +7,9 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use axum::Router;
 use axum::extract::State;
+use funk_harness::Signal;
+use funk_harness::fleet::Fleet;
+use funk_harness::http::get;
 use funk_harness::ports::free_address;
 use http::Uri;
 use serde_json::Value;
@@ -14,7 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
 use super::ask;
-use crate::common::{Node, Scratch, free, until};
+use crate::common::{Node, Scratch, until};
 
 const FAILURE: &str = "this node is not ready until";
 const RECOVERY: &str = " is healthy";
@@ -84,22 +87,14 @@ struct Proxy {
 impl Proxy {
     /// Starts proxies n1, n2, ... without their programs.
     fn cluster<const N: usize>(scratch: &Scratch, flags: &str) -> [Self; N] {
-        let addrs: [String; N] = free();
-        let join = match N {
-            1 => String::new(),
-            _ => format!("--join {} --bootstrap-expect {N}", addrs.join(",")),
-        };
-        std::array::from_fn(|index| {
+        let fleet = Fleet::new(scratch, N, None).shards(24);
+        std::array::from_fn(|at| {
             let upstream = free_address();
-            let arguments = format!(
-                "--name n{} --listen {} {join} --shards 24 --http 127.0.0.1:0 --node-http 127.0.0.1:0 \
-                 --upstream http://{upstream} --key path:1 {flags}",
-                index + 1,
-                addrs[index],
-            );
-            let mut node = scratch.proxy(&arguments.split_whitespace().collect::<Vec<_>>());
-            let mut address = |event| node.event(event)["addr"].as_str().unwrap().to_owned();
-            let (http, probes) = (address("serves_http"), address("serves_health"));
+            let (mut node, http) = scratch.proxy(&format!(
+                "{} --node-http 127.0.0.1:0 --upstream http://{upstream} --key path:1 {flags}",
+                fleet.flags(at)
+            ));
+            let probes = node.address("serves_health");
             Self {
                 node,
                 http,
@@ -110,10 +105,7 @@ impl Proxy {
     }
 
     fn get(&self, path: &str) -> String {
-        use std::io::Write;
-        let mut stream = std::net::TcpStream::connect(&self.probes).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-        super::message(&mut stream).unwrap().1
+        get(&self.probes, path).unwrap().text()
     }
 
     #[track_caller]
@@ -139,13 +131,13 @@ impl Proxy {
 
     /// The lines of the log that are about the program, once there are `count`.
     #[track_caller]
-    fn lines(&mut self, count: usize) -> Vec<String> {
-        let mut lines = || {
-            let lines = self.node.log().lines();
-            let about = lines.filter(|line| line.contains("program") || line.contains("a shard"));
-            about.map(str::to_owned).collect::<Vec<_>>()
+    fn lines(&self, count: usize) -> Vec<String> {
+        let lines = || {
+            let mut lines = self.node.stderr.lines();
+            lines.retain(|line| line.contains("program") || line.contains("a shard"));
+            lines
         };
-        until(&mut lines, |lines| lines.len() >= count)
+        until(lines, |lines| lines.len() >= count)
     }
 }
 
@@ -212,9 +204,9 @@ fn no_request_is_rejected_while_the_last_pair_terminates(
             .take(CLIENTS);
         let clients: Vec<_> = doors.map(|http| scope.spawn(|| client(http))).collect();
         until(|| sent.load(Ordering::Relaxed), |&sent| sent > 100);
-        last.node.signal("TERM");
+        last.node.signal(Signal::TERM);
         programs[2].shared.terminate.notify_one();
-        assert!(last.node.ended().success());
+        last.node.succeeds();
         is_done.store(true, Ordering::Relaxed);
         clients
             .into_iter()
@@ -247,17 +239,18 @@ fn no_request_is_rejected_while_the_last_pair_terminates(
     scratch
         .funk(&["stop", &second.node.pid().to_string()])
         .succeeds();
-    assert!(second.node.ended().success());
+    second.node.succeeds();
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_program_that_is_down_hangs_or_keeps_crashing_loses_its_shards_and_a_slow_one_does_not() {
     let scratch = Scratch::new("proxy-unhealthy");
     let mut proxies = Proxy::cluster::<4>(
         &scratch,
         "--hang-timeout 2 --acquire /acquire --release /release",
     );
-    for proxy in &mut proxies {
+    for proxy in &proxies {
         proxy.lines(1);
     }
     let [slow, hanging, down, mut crashing] = proxies
@@ -311,7 +304,7 @@ fn a_program_that_is_down_hangs_or_keeps_crashing_loses_its_shards_and_a_slow_on
     let _restarted = Process::start(proxies[2].upstream);
     // The first two lines are from the start.
     assert_eq!(proxies[0].lines(2).len(), 2);
-    for proxy in &mut proxies[1..3] {
+    for proxy in &proxies[1..3] {
         let lines = proxy.lines(4);
         assert!(
             matches!(&lines[2..], [down, up] if down.contains(FAILURE) && up.ends_with("for 2s")),

@@ -1,11 +1,11 @@
 //! Only the proxy may tell the program which shards it has.
 
-use std::io::Write;
-use std::net::TcpStream;
+use funk_harness::fleet::Fleet;
+use funk_harness::http::{get, send_raw};
 
 use super::world::{GRPC, World, post};
 use super::{Program, ask, message};
-use crate::common::{Scratch, free};
+use crate::common::{Scratch, until};
 
 #[test]
 fn clients_do_not_reach_the_hooks() {
@@ -77,9 +77,11 @@ fn the_paths_are_refused_however_they_are_spelled(world: &World) {
 fn no_connection_is_upgraded_to_http2(world: &World) {
     for path in ["/without-key", "/carts/ann"] {
         for protocol in ["h2c", "other, H2C", "HTTP/2.0"] {
-            let mut stream = TcpStream::connect(&world.http[0]).unwrap();
             let headers = format!("Host: shop\r\nConnection: upgrade\r\nUpgrade: {protocol}");
-            write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+            let mut stream = send_raw(
+                &world.http[0],
+                &format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n"),
+            );
             let (head, _) = message(&mut stream).unwrap();
             assert!(
                 head.starts_with("HTTP/1.1 200"),
@@ -90,20 +92,18 @@ fn no_connection_is_upgraded_to_http2(world: &World) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn state_is_not_current_while_an_abandoned_import_could_overwrite_it() {
     for (name, is_current) in [("quick", true), ("slow", false)] {
         let scratch = Scratch::new(&format!("proxy-import-{name}"));
-        let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
+        let fleet = Fleet::new(&scratch, 2, None).growing().shards(2);
+        let programs = ["old", name].map(Program::start);
         let start = |at: usize| {
-            let arguments = format!(
-                "proxy --json --name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --http 127.0.0.1:0 \
-                 --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import --prepare-timeout 1",
-                addrs[at],
-                addrs[0],
-                1 - at,
+            let (mut node, _) = scratch.proxy(&format!(
+                "{} --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import --prepare-timeout 1",
+                fleet.flags(at),
                 programs[at].addr
-            );
-            let mut node = scratch.start(&[], &arguments.split_whitespace().collect::<Vec<_>>());
+            ));
             node.event("shards_gained");
             node
         };
@@ -124,28 +124,24 @@ fn m22_a_failing_import_stalls_the_rollout() {
         ("fails funk-part: whole", "import hook"),
     ] {
         let scratch = Scratch::new("proxy-rollout");
-        let (addrs, programs): ([String; 2], _) = (free(), ["old", name].map(Program::start));
+        let fleet = Fleet::new(&scratch, 2, None).growing().shards(2);
+        let programs = ["old", name].map(Program::start);
         let [_old, (_new, probes)] = [0, 1].map(|at| {
-            let arguments = format!(
-                "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 2 --http 127.0.0.1:0 --app-version {at} \
-                 --node-http 127.0.0.1:0 --upstream http://{} --key path:1 --acquire /acquire --export /export --import /import",
-                addrs[at],
-                addrs[0],
-                1 - at,
+            let (mut node, _) = scratch.proxy(&format!(
+                "{} --app-version {at} --node-http 127.0.0.1:0 --upstream http://{} --key path:1 \
+                 --acquire /acquire --export /export --import /import",
+                fleet.flags(at),
                 programs[at].addr
-            );
-            let mut node = scratch.proxy(&arguments.split_whitespace().collect::<Vec<_>>());
-            let probes = node.event("serves_health")["addr"].clone();
+            ));
+            let probes = node.address("serves_health");
             node.event("shards_gained");
             (node, probes)
         });
         let settled = || {
-            let mut stream = TcpStream::connect(probes.as_str().unwrap()).unwrap();
-            write!(stream, "GET /settledz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-            let (head, body) = message(&mut stream).unwrap();
-            assert!(head.starts_with("HTTP/1.1 503"), "{name}: {head}");
-            body
+            let response = get(&probes, "/settledz").unwrap();
+            assert_eq!(response.status(), 503, "{name}: {}", response.head);
+            response.text()
         };
-        crate::common::until(settled, |body| body.contains(hook) && body.contains("500"));
+        until(settled, |body| body.contains(hook) && body.contains("500"));
     }
 }

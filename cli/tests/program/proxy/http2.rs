@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use funk_harness::Signal;
 use futures_util::future::{join_all, select_all};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, Request, Response};
@@ -230,7 +231,7 @@ fn hooks_and_plain_requests_reach_a_program_that_speaks_only_http2() {
         until(settled, |(head, _)| head.contains(" 200 "));
         memory.is_unhealthy.store(true, SeqCst);
         until(settled, |(head, _)| head.contains(" 503 "));
-        proxy.node.signal("TERM");
+        proxy.node.signal(Signal::TERM);
         hears(&["/release {\"shards\":[{"]);
     });
 }

@@ -4,10 +4,11 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
 
+use funk_harness::http::rest;
 use http_body_util::BodyExt;
 
 use super::message;
-use super::single::{Single, read_through, rest, run};
+use super::single::{Single, read_through, run};
 use super::world::post;
 use crate::common::{HANG, Scratch};
 

@@ -17,11 +17,14 @@ mod state;
 mod streams;
 mod world;
 
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+
+use funk_harness::fleet::Fleet;
+use funk_harness::http::{Message, send};
 
 use crate::common::{Node, Scratch, free, until};
 
@@ -155,63 +158,33 @@ fn answer(name: &str, stream: &mut TcpStream, heard: &Mutex<Vec<String>>) -> boo
     stream.write_all(answer.as_bytes()).is_ok() && connection != "close"
 }
 
-/// The head and the body of an HTTP message.
+/// Reads a message. Returns its head without the empty line, and its body.
 fn message(stream: &mut TcpStream) -> Option<(String, String)> {
-    let (mut bytes, mut chunk) = (Vec::new(), [0; 4_096]);
-    loop {
-        let text = String::from_utf8_lossy(&bytes).into_owned();
-        if let Some((head, body)) = text.split_once("\r\n\r\n") {
-            let length = head.lines().find_map(|line| {
-                let (name, value) = line.split_once(':')?;
-                let is_length = name.eq_ignore_ascii_case("content-length");
-                is_length.then(|| value.trim().parse::<usize>().unwrap())
-            });
-            if body.len() >= length.unwrap_or(0) {
-                return Some((format!("{head}\r\n"), body.to_owned()));
-            }
-        }
-        match stream.read(&mut chunk) {
-            Ok(read @ 1..) => bytes.extend_from_slice(&chunk[..read]),
-            _ => return None,
-        }
-    }
+    Message::read_from(&mut BufReader::new(stream)).map(parts)
 }
 
+fn parts(message: Message) -> (String, String) {
+    let head = message.head.strip_suffix("\r\n").unwrap();
+    (head.to_owned(), message.text())
+}
+
+/// Sends a method and a path, and any further lines as the body. It has no timeout, because a program may hold it throughout a test.
 fn ask(http: &str, request: &str) -> (String, String) {
-    let mut stream = TcpStream::connect(http).unwrap();
-    let (first, rest) = request.split_once('\n').unwrap_or((request, ""));
-    let length = rest.len();
-    write!(
-        stream,
-        "{first} HTTP/1.1\r\nHost: shop.example\r\nContent-Length: {length}\r\nfunk-epoch: 7\r\n\r\n{rest}"
-    )
-    .unwrap();
-    message(&mut stream).expect("an answer")
+    let (first, body) = request.split_once('\n').unwrap_or((request, ""));
+    let headers = "Host: shop.example\r\nfunk-epoch: 7\r\n";
+    let client = send(http, first, headers, body.as_bytes());
+    parts(client.with_timeout(None).read())
 }
 
-fn start(scratch: &Scratch, programs: &[Program]) -> Vec<(Node, String)> {
-    let addrs: [String; 3] = free();
-    let join = addrs.join(",");
-    let nodes = programs.iter().zip(&addrs).zip(["n1", "n2", "n3"]);
-    let mut nodes: Vec<_> = nodes
-        .map(|((program, listen), name)| {
-            let upstream = format!("http://{}", program.addr);
-            let node = ["--name", name, "--listen", listen, "--join", &join];
-            let found = ["--bootstrap-expect", "3", "--shards", "32"];
-            let http = ["--http", "127.0.0.1:0", "--upstream", &upstream];
-            let key = [
-                "--key",
-                "path:1",
-                "--acquire",
-                "/acquire",
-                "--release",
-                "/release",
-            ];
-            let mut node = scratch.proxy(&[&node[..], &found, &http, &key].concat());
-            let serves = node.event("serves_http");
-            (node, serves["addr"].as_str().unwrap().to_owned())
-        })
-        .collect();
+fn start(scratch: &Scratch, programs: &[Program]) -> [(Node, String); 3] {
+    let fleet = Fleet::new(scratch, 3, None).shards(32);
+    let mut nodes = [0, 1, 2].map(|at| {
+        scratch.proxy(&format!(
+            "{} --upstream http://{} --key path:1 --acquire /acquire --release /release",
+            fleet.flags(at),
+            programs[at].addr
+        ))
+    });
     nodes.iter_mut().for_each(|(node, _)| node.operational());
     nodes
 }

@@ -1,7 +1,6 @@
 //! What the proxy carries besides plain HTTP/1. Every proxy is asked: one owns the key, and the others forward.
 
-use std::io::Write;
-
+use funk_harness::http::send_raw;
 use futures_util::{SinkExt, StreamExt};
 use http::HeaderMap;
 use http_body_util::BodyExt;
@@ -81,9 +80,8 @@ fn the_program_sees_the_host_that_the_client_named(world: &World, http: &str) {
 /// The program would send `x-hop` back, and answers `x-keep` with `keep-alive`.
 fn headers_of_one_connection_stay_there(http: &str) {
     for path in ["/carts/ann", "/without-key"] {
-        let mut stream = std::net::TcpStream::connect(http).unwrap();
         let headers = "Host: shop\r\nConnection: x-hop\r\nx-hop: 1\r\nx-keep: timeout=5";
-        write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        let mut stream = send_raw(http, &format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n"));
         let (head, _) = message(&mut stream).unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
         for name in ["x-hop", "keep-alive"] {

@@ -1,21 +1,21 @@
 //! `--key`, `--route` and `--wrap-id`: which copy of the program gets a request, and what it sees.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::net::TcpStream;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
+use funk_harness::fleet::Fleet;
+use funk_harness::http::send_raw;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 use super::message;
-use crate::common::{HANG, Node, Scratch, free};
+use crate::common::{Node, Scratch};
 
-const ARGUMENTS: [&str; 16] = [
+const ARGUMENTS: [&str; 14] = [
     "--key=cookie:session",
     "--route=/carts key=path:1",
     "--route=/search key=query:id,/users key=header:x-user",
@@ -27,8 +27,6 @@ const ARGUMENTS: [&str; 16] = [
     "--route=/socket.io key=query:sid",
     "--wrap-id=cookie:session,header:X-Id",
     "--wrap-id=query:sid",
-    "--shards=32",
-    "--bootstrap-expect=3",
     "--deadline=600",
     "--http",
     "127.0.0.1:0",
@@ -83,32 +81,18 @@ impl Shop {
             .enable_all()
             .build()
             .unwrap();
-        let addrs: [String; 3] = free();
+        let fleet = Fleet::new(&scratch, 3, None).shards(32);
         let (mut nodes, mut http) = (Vec::new(), Vec::new());
-        for (name, listen) in ["n1", "n2", "n3"].into_iter().zip(&addrs) {
+        for (at, name) in ["n1", "n2", "n3"].into_iter().enumerate() {
             let listener = programs.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
             let upstream = format!("http://{}", listener.local_addr().unwrap());
             programs.spawn(
                 axum::serve(listener, Router::new().fallback(program).with_state(name))
                     .into_future(),
             );
-            let own = [
-                "--name",
-                name,
-                "--listen",
-                listen,
-                "--join",
-                &addrs.join(","),
-                "--upstream",
-                &upstream,
-            ];
-            let mut node = scratch.proxy(&[&own[..], &ARGUMENTS].concat());
-            http.push(
-                node.event("serves_http")["addr"]
-                    .as_str()
-                    .unwrap()
-                    .to_owned(),
-            );
+            let own = format!("proxy --json {} --upstream {upstream}", fleet.flags(at));
+            let mut node = scratch.start(&[], &Vec::from_iter(own.split(' ').chain(ARGUMENTS)));
+            http.push(node.address("serves_http"));
             nodes.push(node);
         }
         for node in &mut nodes {
@@ -135,11 +119,7 @@ impl Shop {
         if !head.contains("content-length") {
             text += &format!("content-length: {}\r\n", body.len());
         }
-        let mut stream = TcpStream::connect(&self.http[proxy % 3]).unwrap();
-        stream.set_read_timeout(Some(HANG)).unwrap();
-        stream
-            .write_all(format!("{text}\r\n{body}").as_bytes())
-            .unwrap();
+        let mut stream = send_raw(&self.http[proxy % 3], &format!("{text}\r\n{body}"));
         let (head, body) = message(&mut stream).expect("a response");
         Reply { head, body }
     }

@@ -152,8 +152,7 @@ fn a_proxy_runs_without_flags_beside_the_variables_of_kubernetes() {
         program.addr
     );
     let mut node = scratch.start(&environment.split(' ').collect::<Vec<_>>(), &["proxy"]);
-    let serves = node.event("serves_http");
-    let (_, body) = ask(serves["addr"].as_str().unwrap(), "GET /carts/ann");
+    let (_, body) = ask(&node.address("serves_http"), "GET /carts/ann");
     assert!(body.starts_with("p1"), "{body}");
     node.logs(&["is not a setting", "FUNK_UPSTRAEM"]);
     assert_eq!(node.log().matches("is not a setting").count(), 1);

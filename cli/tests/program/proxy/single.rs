@@ -1,9 +1,10 @@
 //! One proxy with flags of the test's choice, and clients that speak to it byte by byte or over HTTP/2.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpStream;
 
 use axum::body::Body;
+use funk_harness::http::{rest, send_raw};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,25 +21,18 @@ pub(super) struct Single {
 impl Single {
     /// Returns when it has its shard. `way` is a command that ends as `funk`, if any.
     pub(super) fn start(scratch: &Scratch, way: &[&str], flags: &str) -> Self {
-        let arguments = format!(
-            "proxy --json --listen 127.0.0.1:0 --shards 1 --http 127.0.0.1:0 --key path:1 {flags}"
-        );
-        let mut node = scratch.start(way, &arguments.split_whitespace().collect::<Vec<_>>());
-        let mut address = |event| node.event(event)["addr"].as_str().unwrap().to_owned();
-        let http = address("serves_http");
+        let all = format!("--listen 127.0.0.1:0 --shards 1 --key path:1 {flags}");
+        let (mut node, http) = scratch.proxy_by(way, &all);
         let probes = flags
             .contains("--node-http")
-            .then(|| address("serves_health"));
+            .then(|| node.address("serves_health"));
         node.event("shards_gained");
         Self { node, http, probes }
     }
 
     /// Opens a connection and sends these bytes.
     pub(super) fn send(&self, text: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.http).unwrap();
-        stream.set_read_timeout(Some(HANG)).unwrap();
-        stream.write_all(text.as_bytes()).unwrap();
-        stream
+        send_raw(&self.http, text)
     }
 
     /// Sends a head without its last line, and returns all that the proxy responds.
@@ -64,14 +58,6 @@ pub(super) async fn http2_over(
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
     sender
-}
-
-/// Reads until the peer closes the connection.
-#[track_caller]
-pub(super) fn rest(mut stream: TcpStream) -> String {
-    let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).unwrap();
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Reads up to and including `end`, and no further.

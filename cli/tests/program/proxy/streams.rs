@@ -1,6 +1,7 @@
 //! WebSockets through proxies: how they end, and how many there can be.
 #![cfg(unix)]
 
+use funk_harness::Signal;
 use futures_util::{SinkExt, StreamExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
@@ -64,7 +65,7 @@ fn websockets_get_1012_when_their_owner_stalls_for_too_long_or_leaves() {
     let of_stalled = path_of(&world, "n2");
 
     let [forwarded, direct] = connect_both(&world, 1, &of_stalled);
-    world.nodes[1].signal("STOP");
+    world.nodes[1].signal(Signal::STOP);
     // This waits for the next owner.
     let mut request = post(&of_stalled, "text/plain", "");
     *request.method_mut() = http::Method::GET;
@@ -74,7 +75,7 @@ fn websockets_get_1012_when_their_owner_stalls_for_too_long_or_leaves() {
     );
     // Rule C7a: this one does not wait for its owner.
     assert_eq!(close_code(&world, forwarded), 1012);
-    world.nodes[1].signal("CONT");
+    world.nodes[1].signal(Signal::CONT);
     assert_eq!(close_code(&world, direct), 1012);
     let warning = ["WARN", "lease expired", "connections=2", "--failover"];
     world.nodes[1].logs(&warning);
@@ -83,9 +84,9 @@ fn websockets_get_1012_when_their_owner_stalls_for_too_long_or_leaves() {
     // When the stalled node has a shard again, the others have one each.
     world.nodes[1].event("shards_gained");
     let sockets = connect_both(&world, 2, &path_of(&world, "n3"));
-    world.nodes[2].signal("TERM");
+    world.nodes[2].signal(Signal::TERM);
     assert_eq!(sockets.map(|socket| close_code(&world, socket)), [1012; 2]);
-    assert!(world.nodes[2].ended().success());
+    world.nodes[2].succeeds();
     let log = world.nodes[2].log();
     assert!(!log.contains("delay the hand-over"), "{log}");
 }
@@ -176,8 +177,8 @@ mod many {
         let echoed = world.wait(http_body_util::BodyExt::collect(echoed));
         assert_eq!(echoed.unwrap().to_bytes().len(), 1 << 20);
         writeln!(clients.stdin.as_ref().unwrap()).unwrap();
-        world.nodes[1].signal("TERM");
+        world.nodes[1].signal(Signal::TERM);
         assert!(clients.wait().unwrap().success());
-        assert!(world.nodes[1].ended().success());
+        world.nodes[1].succeeds();
     }
 }

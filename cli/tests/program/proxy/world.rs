@@ -9,6 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use bytes::Bytes;
+use funk_harness::fleet::Fleet;
 use futures_util::{SinkExt, StreamExt, stream};
 use http::{Request, Response};
 use http_body_util::{BodyExt, StreamBody};
@@ -24,7 +25,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tower::ServiceExt;
 
-use crate::common::{HANG, Node, Scratch, free};
+use crate::common::{HANG, Node, Scratch};
 
 /// A program that sends back what it is sent, piece by piece and with the trailers. Dropped, it ends.
 pub(super) struct Echo {
@@ -151,27 +152,16 @@ impl World {
     /// Returns when each program has its share of the shards, so that none moves by itself.
     pub(super) fn start<const N: usize>(name: &str) -> Self {
         let scratch = Scratch::new(name);
-        let addrs: [String; N] = free();
-        // A node that is told of no others does not spend time looking for them.
-        let join = match N {
-            1 => String::new(),
-            _ => format!("--join {} --bootstrap-expect {N}", addrs.join(",")),
-        };
+        let fleet = Fleet::new(&scratch, N, None).shards(N as u32);
         let programs = Vec::from([(); N].map(|()| Echo::start()));
-        let (mut nodes, mut http) = (Vec::new(), Vec::new());
-        for (index, (program, listen)) in programs.iter().zip(&addrs).enumerate() {
-            let arguments = format!(
-                "--name n{} --listen {listen} {join} --shards {N} \
-                 --http 127.0.0.1:0 --upstream http://{} --key path:1 \
-                 --acquire /acquire?all=1 --release /release --ready /ready",
-                index + 1,
-                program.addr
-            );
-            let mut node = scratch.proxy(&arguments.split_whitespace().collect::<Vec<_>>());
-            let serves = node.event("serves_http");
-            http.push(serves["addr"].as_str().unwrap().to_owned());
-            nodes.push(node);
-        }
+        let start = |at: usize| {
+            scratch.proxy(&format!(
+                "{} --upstream http://{} --key path:1 --acquire /acquire?all=1 --release /release --ready /ready",
+                fleet.flags(at),
+                programs[at].addr
+            ))
+        };
+        let (mut nodes, http): (Vec<_>, _) = (0..N).map(start).unzip();
         for node in &mut nodes {
             node.event("shards_gained");
         }

@@ -58,6 +58,7 @@ fn a_backup_passes_through_pipes() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_backup_outlives_a_restart_and_leaves_no_partial_files() {
     const VALUES: usize = 16;
     let (scratch, [addr, down]) = (Scratch::new("backup-interrupted"), free());
@@ -105,8 +106,7 @@ fn a_backup_outlives_a_restart_and_leaves_no_partial_files() {
     assert_eq!(partials().len(), 2, "a file that is in use was removed");
     killed.signal(Signal::KILL);
     killed.0.wait().unwrap();
-    proxy.node.signal("TERM");
-    assert!(proxy.node.ended().success());
+    proxy.node.terminate();
     survivor.signal(Signal::CONT);
     let _restarted = Puppet::start(&scratch, &arguments);
     assert!(survivor.0.wait().unwrap().success());
@@ -117,6 +117,7 @@ fn a_backup_outlives_a_restart_and_leaves_no_partial_files() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_large_backup_to_a_pipe_needs_no_disk_and_fails_if_it_is_interrupted() {
     const VALUES: usize = 40;
     let (scratch, [addr]) = (Scratch::new("backup-streamed"), free());
@@ -143,8 +144,7 @@ fn a_large_backup_to_a_pipe_needs_no_disk_and_fails_if_it_is_interrupted() {
     let mut interrupted = Running(backup.stdout(Stdio::piped()).spawn().unwrap());
     let (mut pipe, mut bytes) = (interrupted.0.stdout.take().unwrap(), vec![0]);
     pipe.read_exact(&mut bytes).unwrap();
-    proxy.node.signal("TERM");
-    assert!(proxy.node.ended().success());
+    proxy.node.terminate();
     let _restarted = Puppet::start(&scratch, &arguments);
     pipe.read_to_end(&mut bytes).unwrap();
     assert_eq!(interrupted.0.wait().unwrap().code(), Some(1));

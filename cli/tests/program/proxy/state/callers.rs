@@ -1,9 +1,9 @@
 //! What a client cannot say to the program, and what it does not hear from it.
 
 use std::collections::BTreeSet;
-use std::net::TcpStream;
 use std::path::Path;
 
+use funk_harness::Signal;
 use http::{HeaderMap, HeaderName};
 use http_body_util::BodyExt;
 use hyper::body::Frame;
@@ -136,7 +136,7 @@ fn trailers_of_a_request_are_filtered_like_its_headers() {
     let scratch = Scratch::new("callers-trailers-http1");
     let proxy = Puppet::alone(&scratch, "");
     for name in ["funk-caller", "SCRIPT_NAME"] {
-        let mut client = Peer::new(TcpStream::connect(&proxy.http).unwrap());
+        let mut client = Peer::connect(&proxy.http).unwrap();
         client.write(&format!(
             "POST /c/ann HTTP/1.1\r\nHost: test\r\nTransfer-Encoding: chunked\r\nTrailer: {name}\r\n\r\n1\r\nx\r\n"
         ));
@@ -185,7 +185,7 @@ fn the_program_learns_who_calls() {
         assert_eq!(posted.request.header("via"), None);
         posted.respond(200, "");
     }
-    proxy.node.signal("TERM");
+    proxy.node.signal(Signal::TERM);
     let hook = proxy.next("POST /hook");
     assert_eq!(hook.request.header("funk-caller"), Some("hook"));
 }

@@ -1,5 +1,7 @@
 //! Rule E28 behind the proxy: the calls of a program that runs again.
 
+use funk_harness::Signal;
+
 use super::KEY;
 use super::handlers::{request, succeed, with_carts};
 use super::leaving::pair_with;
@@ -34,7 +36,7 @@ fn e28_a_request_that_runs_again_on_the_next_owner_gets_the_replies_of_its_calls
     for reply in ["one", "two"] {
         takes_effect(&staying, call(&first, &wallet, "", "pay 10"), reply);
     }
-    dying.node.signal("KILL");
+    dying.node.signal(Signal::KILL);
     let mut second = staying.next(&post);
     takes_effect(&staying, call(&second, &wallet, "", "pay 5"), "other");
     for reply in ["one", "two"] {

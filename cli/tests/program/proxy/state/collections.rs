@@ -248,8 +248,7 @@ fn a_followed_log_stays_open_when_its_owner_leaves() {
     let mut client = follow(&owner, 200, "");
     let first = client.read_to("data: one\ndata: id: forged\n\n").unwrap();
     assert!(first.contains("cache-control: no-store, no-transform\r\n"));
-    owner.node.signal("TERM");
-    assert!(owner.node.ended().success());
+    owner.node.terminate();
     request(&other, "k", &["POST /logs/l two"], 200);
     let id = first
         .lines()
@@ -356,6 +355,7 @@ fn an_inline_value_and_its_changes_need_no_call_and_stay_hidden() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
     let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-pipelined"))
     else {
@@ -396,6 +396,7 @@ fn e2_a_pipelined_value_that_is_lost_reaches_no_client() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn e38_a_pipelined_inbox_does_not_wait_for_commits_but_reports_none_early() {
     let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-inbox")) else {
         return;

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use funk_harness::Signal;
+use funk_harness::fleet::Fleet;
 use funk_harness::process::Running;
 
 use super::postgres_server::{PASSWORD, Postgres, wait_until};
 use super::puppet::{Message, Peer, send};
-use crate::common::{Node, Scratch, free, heavy, until};
+use crate::common::{Node, Scratch, heavy, until};
 use crate::skip::skip;
 
 const CLIENTS: u64 = 16;
@@ -52,15 +53,8 @@ impl Example {
 
     /// The proxy in front of it, and that proxy's HTTP address. `way` is as in [`Scratch::start`].
     pub(super) fn proxy(&self, scratch: &Scratch, way: &[&str], arguments: &str) -> (Node, String) {
-        let url = &self.url;
-        let arguments =
-            format!("proxy --json --http 127.0.0.1:0 --upstream {url} --key path:1 {arguments}");
-        let mut node = scratch.start(way, &arguments.split_whitespace().collect::<Vec<_>>());
-        let http = node.event("serves_http")["addr"]
-            .as_str()
-            .unwrap()
-            .to_owned();
-        (node, http)
+        let flags = format!("--upstream {} --key path:1 {arguments}", self.url);
+        scratch.proxy_by(way, &flags)
     }
 }
 
@@ -92,15 +86,13 @@ fn the_javascript_example_keeps_carts_across_a_restart_until_they_expire() {
 #[test]
 fn the_python_example_keeps_its_memory_through_a_rollout() {
     let scratch = Scratch::new("rollout-python");
-    let addrs: [String; 2] = free();
+    let fleet = Fleet::new(&scratch, 2, None).growing().shards(4);
+    let addrs = [0, 1].map(|at| fleet.address(at).to_string());
     let start = |at: usize, version: &str| {
         let example = Example::start("python3", "python/rooms.py", &["100000", "0.05"])?;
         let arguments = format!(
-            "--name n{at} --listen {} --join {} --bootstrap-expect {} --shards 4 --app-version {version} \
-             --acquire /acquire --release /release --prepare /prepare --export /export --import /import",
-            addrs[at],
-            addrs[0],
-            1 - at
+            "{} --app-version {version} --acquire /acquire --release /release --prepare /prepare --export /export --import /import",
+            fleet.flags(at)
         );
         Some((example.proxy(&scratch, &[], &arguments), example))
     };
@@ -129,17 +121,17 @@ fn the_python_example_keeps_its_memory_through_a_rollout() {
     let status = scratch
         .funk(&["status", "--json", "--connect", &addrs[0]])
         .json();
-    assert_eq!(status[0]["app_versions"]["n1"], "v2");
+    assert_eq!(status[0]["app_versions"]["n2"], "v2");
     visit_all(&new_http, "2");
 
-    old.signal("TERM");
+    old.signal(Signal::TERM);
     new.event("shards_gained");
     visit_all(&new_http, "3");
     let history = scratch
         .funk(&["ctl", "history", "--connect", &addrs[1]])
         .succeeds();
     for part in [
-        r#"n0 leaves (rollout: 1 on "v1", 1 on "v2")"#,
+        r#"n1 leaves (rollout: 1 on "v1", 1 on "v2")"#,
         "prepared in ",
     ] {
         assert!(history.contains(part), "{history}");
@@ -163,9 +155,8 @@ pub(super) fn retry_until(
     wait_until("a request succeeds", || {
         attempt += 1;
         let address = addresses.lock().unwrap()[attempt % 3].clone();
-        response = TcpStream::connect(address).ok().and_then(|stream| {
-            let mut peer = Peer::new(stream.try_clone().unwrap());
-            stream.set_read_timeout(Some(CLIENT_TIMEOUT)).unwrap();
+        response = Peer::connect(&address).and_then(|peer| {
+            let mut peer = peer.with_timeout(Some(CLIENT_TIMEOUT));
             peer.request(request, headers, b"")?;
             peer.try_read()
         });
@@ -185,14 +176,12 @@ pub(super) fn retry_until(
 
 /// Each round has a `kill -9` of the owner and its program, a SIGSTOP of the next owner, and a kill of everything.
 fn count_through_faults(name: &str, store: &str, rounds: u64, per_fault: u64) {
-    let (_heavy, scratch, addrs) = (heavy(), Scratch::new(name), free::<3>());
+    let (_heavy, scratch) = (heavy(), Scratch::new(name));
+    let fleet = Fleet::new(&scratch, 3, None).durable(6);
     let addresses = Mutex::<[String; 3]>::default();
     let start = |n: usize| {
         let example = Example::start("python3", "python/counters.py", &[])?;
-        let (listen, join, dir) = (&addrs[n], addrs.join(","), scratch.join(&format!("n{n}")));
-        let cluster = format!("--join {join} --bootstrap-expect 3 --shards 6");
-        let arguments =
-            format!("--name n{n} --listen {listen} {cluster} --data-dir {dir} --state {store}");
+        let arguments = format!("{} --state {store}", fleet.flags(n));
         let (node, http) = example.proxy(
             &scratch,
             &["env", &format!("PGPASSWORD={PASSWORD}")],
@@ -205,8 +194,9 @@ fn count_through_faults(name: &str, store: &str, rounds: u64, per_fault: u64) {
     let mut nodes = [Some(first), start(1), start(2)];
     let read = |key: &str| retry(&addresses, 0, &format!("GET /counters/{key}"), "");
     let owner = |key: &str| {
-        read(key).header("funk-owner").unwrap()[1..]
-            .parse::<usize>()
+        let response = read(key);
+        (0..3)
+            .position(|n| response.header("funk-owner") == Some(fleet.name(n)))
             .unwrap()
     };
     // A restarted node is back once it serves a key. Before that, another loss would cost the quorum.
@@ -253,11 +243,11 @@ fn count_through_faults(name: &str, store: &str, rounds: u64, per_fault: u64) {
             let victim = owner("hot");
             let (node, _) = nodes[victim].as_ref().unwrap();
             progress();
-            node.signal("STOP");
+            node.signal(Signal::STOP);
             // New requests avoid the node, as behind a load balancer.
             let address = std::mem::take(&mut addresses.lock().unwrap()[victim]);
             progress();
-            node.signal("CONT");
+            node.signal(Signal::CONT);
             addresses.lock().unwrap()[victim] = address;
             progress();
             progress();
@@ -280,6 +270,7 @@ fn count_through_faults(name: &str, store: &str, rounds: u64, per_fault: u64) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_python_example_counts_exactly_through_faults() {
     count_through_faults("state-short", "log", 1, 20);
 }

@@ -1,9 +1,10 @@
 //! `kind=`: entities with one key stay apart (rule E21).
 
+use funk_harness::process::released_funk;
 use serde_json::json;
 
 use super::leaving::pair_with;
-use super::puppet::{ALONE, Handler, Puppet, send};
+use super::puppet::{ALONE, Handler, Puppet, send, send_to};
 use crate::common::{Scratch, free, until};
 
 /// Routes have spaces, which the puppet's arguments cannot.
@@ -17,10 +18,7 @@ fn routes(scratch: &Scratch) -> String {
 /// Stores a value in a transaction outside a request. `file` has the secret URL.
 #[track_caller]
 pub(super) fn save(file: &str, query: &str, value: &str) {
-    let post = |url: &str, body: &str| {
-        let (address, path) = url["http://".len()..].split_once('/').unwrap();
-        send(address, &format!("POST /{path}"), "", body.as_bytes()).read()
-    };
+    let post = |url: &str, body: &str| send_to("POST", url, "", body.as_bytes()).read();
     let secret = std::fs::read_to_string(file).unwrap();
     let begun = post(&format!("{secret}?{query}"), "");
     begun.is(201, "");
@@ -155,12 +153,10 @@ fn proxies_that_find_different_kinds_execute_nothing() {
 #[test]
 #[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
 fn an_owner_of_the_last_release_rejects_a_kind_that_it_has_no_route_for() {
-    let released = std::env::var("FUNK_RELEASED_PROGRAM").expect("set FUNK_RELEASED_PROGRAM");
     let (scratch, [addr]) = (Scratch::new("state-kinds-released"), free());
     let cluster = format!("--join {addr} --shards 2 --state log");
-    let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, &released];
     let flags = format!("--name old --listen {addr} --bootstrap-expect 1 {cluster}");
-    let old = Puppet::start_by(&scratch, &in_place_of_funk, &flags);
+    let old = Puppet::start_program(&scratch, &released_funk(), &flags);
     let flags = format!(
         "--name new --listen 127.0.0.1:0 --non-voting {cluster} {}",
         routes(&scratch)

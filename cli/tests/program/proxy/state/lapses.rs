@@ -2,15 +2,17 @@
 
 use std::thread::sleep;
 
+use funk_harness::Signal;
+
 use super::KEY;
 use super::puppet::Puppet;
 use crate::common::{Scratch, until};
 
 /// Lets the lease of a lone node expire.
 pub(super) fn pause(proxy: &Puppet) {
-    proxy.node.signal("STOP");
+    proxy.node.signal(Signal::STOP);
     sleep(funk::Timing::lan().lease * 2);
-    proxy.node.signal("CONT");
+    proxy.node.signal(Signal::CONT);
 }
 
 #[test]

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use funk_harness::Signal;
+use funk_harness::fleet::Fleet;
+
 use super::puppet::{Handler, Peer, Puppet, send};
 use super::streams::{EVENTS, LAST_CHUNK, UPGRADE};
-use crate::common::{Scratch, free, until};
+use crate::common::{Scratch, until};
 
 /// Two proxies, each with a key that it owns. The second one joins the first, and is to leave.
 fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
@@ -13,18 +16,11 @@ fn pair(scratch: &Scratch) -> [(Puppet, String); 2] {
 
 /// The same with further flags for each.
 pub(super) fn pair_with(scratch: &Scratch, flags: [&str; 2]) -> [(Puppet, String); 2] {
-    let addrs: [String; 2] = free();
-    let [first, mut second] =
-        [(0, "--bootstrap-expect 1"), (1, "--non-voting")].map(|(n, role)| {
-            let node = format!(
-                "--name n{n} --listen {} --join {} {role}",
-                addrs[n], addrs[0]
-            );
-            Puppet::start(
-                scratch,
-                &format!("{node} --shards 2 --state log --timer /fired {}", flags[n]),
-            )
-        });
+    let fleet = Fleet::new(scratch, 2, None).growing().shards(2);
+    let [first, mut second] = [(0, ""), (1, "--non-voting")].map(|(n, role)| {
+        let node = format!("{} {role} --state log --timer /fired", fleet.flags(n));
+        Puppet::start(scratch, &format!("{node} {}", flags[n]))
+    });
     second.node.event("shards_gained");
     let (mut keys, mut numbers) = ([None, None], 0..);
     while keys.contains(&None) {
@@ -59,7 +55,7 @@ fn a_leaving_proxy_serves_its_program_and_cuts_streams_visibly() {
     streaming.put("half").is(204, "");
     let [keyed, keyless] = [&post, "POST /"].map(|request| leaving.call(request, ""));
 
-    leaving.node.signal("TERM");
+    leaving.node.signal(Signal::TERM);
     assert_eq!(stream.read_to(LAST_CHUNK), None);
     let finish = |(mut client, mut handler): (Peer, Handler)| {
         let mut nested = send(&leaving.http, &format!("POST /c/{other}"), "", b"");
@@ -70,7 +66,7 @@ fn a_leaving_proxy_serves_its_program_and_cuts_streams_visibly() {
     finish(keyed);
     staying.value(&key).is(404, "");
     finish(keyless);
-    assert!(leaving.node.ended().success());
+    leaving.node.succeeds();
 }
 
 #[test]
@@ -83,7 +79,7 @@ fn a_websocket_saves_after_a_hand_over_has_closed_it() {
         .write(&format!("HTTP/1.1 101 X\r\n{UPGRADE}\r\n"));
     client.read().is(101, "");
     socket.state("GET", "").is(404, "");
-    leaving.node.signal("TERM");
+    leaving.node.signal(Signal::TERM);
     socket.peer.closed();
     socket.peer.close();
     client.closed();
@@ -103,7 +99,7 @@ fn transactions_that_begin_when_a_hand_over_closes_a_websocket_are_stored() {
         .peer
         .write(&format!("HTTP/1.1 101 X\r\n{UPGRADE}\r\n"));
     client.read().is(101, "");
-    leaving.node.signal("TERM");
+    leaving.node.signal(Signal::TERM);
     socket.peer.closed();
     socket.peer.close();
     let epoch = socket.request.header("funk-epoch").unwrap();
@@ -111,7 +107,7 @@ fn transactions_that_begin_when_a_hand_over_closes_a_websocket_are_stored() {
         super::kinds::save(&file, &format!("key={key}&epoch={epoch}"), value);
     }
     staying.value(&key).is(200, "disconnected");
-    assert!(leaving.node.ended().success());
+    leaving.node.succeeds();
 }
 
 #[test]
@@ -122,13 +118,13 @@ fn a_slow_timer_is_cancelled_by_a_hand_over_and_fires_on_the_next_owner() {
     let slow = leaving.next("POST /fired");
     slow.put("half").is(204, "");
     let mut client = send(&staying.http, &format!("POST /c/{key}"), "", b"");
-    leaving.node.signal("TERM");
+    leaving.node.signal(Signal::TERM);
     let mut again = staying.next("POST /fired");
     again.state("GET", "").is(404, "");
     again.respond(200, "");
     staying.next("POST /c/").respond(200, "after the timer");
     client.read().is(200, "after the timer");
-    assert!(leaving.node.ended().success());
+    leaving.node.succeeds();
     let log = leaving.node.log();
     assert!(!log.contains("delay the hand-over"), "{log}");
 }

@@ -1,10 +1,10 @@
 //! `--state log`: its limit, and a rollout that adds it.
 
-use funk::NodeStatus;
+use funk_harness::fleet::Fleet;
 use funk_state::limits::MAX_STATE_BYTES;
 
 use super::puppet::{Puppet, send};
-use crate::common::{Scratch, free, heavy, until};
+use crate::common::{Scratch, heavy, until};
 
 #[test]
 fn the_limit_is_a_flag() {
@@ -29,32 +29,13 @@ fn the_limit_is_a_flag() {
 #[test]
 fn v2_a_paused_rollout_of_the_store_can_be_rolled_back() {
     let (_heavy, scratch) = (heavy(), Scratch::new("state-rollback"));
-    let addrs: [String; 3] = free();
-    let start = |at: usize, state: &str| {
-        let (listen, join, dir) = (&addrs[at], addrs.join(","), scratch.join("nodes"));
-        let node = format!("--name n{at} --listen {listen} --join {join} --data-dir {dir}/{at}");
-        Puppet::start(
-            &scratch,
-            &format!("{node} --bootstrap-expect 3 --shards 6 {state}"),
-        )
-    };
-    let wait_settled = |at: usize| {
-        let settled = || {
-            let ran = scratch.funk(&["status", "--json", "--connect", &addrs[at]]);
-            let status: NodeStatus =
-                serde_json::from_str(&ran.out).map_err(|_| format!("{ran:?}"))?;
-            status.ready().and(status.settled())
-        };
-        until(settled, Result::is_ok).unwrap();
-    };
-    let stop = |proxy: &mut Puppet| {
-        proxy.node.signal("TERM");
-        assert!(proxy.node.ended().success(), "{}", proxy.node.log());
-    };
+    let fleet = Fleet::new(&scratch, 3, None).durable(6);
+    let start = |at, state: &str| Puppet::start(&scratch, &format!("{} {state}", fleet.flags(at)));
+    let wait_settled = |at| fleet.wait_settled(at, |status| status.ready().is_ok());
     let mut old = start(0, "");
     let mut new = [1, 2].map(|at| start(at, "--state log --timer /timer"));
     (0..3).for_each(wait_settled);
-    stop(&mut old);
+    old.node.terminate();
     for (uses_state, status) in [(false, 200), (true, 503)] {
         let mut client = send(&new[0].http, "GET /c/ann", "", b"");
         let serve = || {
@@ -72,7 +53,7 @@ fn v2_a_paused_rollout_of_the_store_can_be_rolled_back() {
     }
     let _old = start(0, "");
     wait_settled(0);
-    stop(&mut new[0]);
+    new[0].node.terminate();
     let _rolled_back = start(1, "");
     wait_settled(1);
 }

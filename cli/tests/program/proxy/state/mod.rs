@@ -32,6 +32,7 @@ mod waiting;
 
 use std::net::{TcpListener, TcpStream};
 
+use funk_harness::fleet::Fleet;
 use funk_harness::postgres_server;
 use funk_state::limits::MAX_STATE_BYTES;
 use serde_json::json;
@@ -260,17 +261,8 @@ fn an_idempotent_request_is_resent_without_the_changes_of_its_first_attempt() {
 #[test]
 fn a_post_is_not_repeated_on_the_next_owner() {
     let scratch = Scratch::new("state-owner");
-    let addrs: [String; 3] = free();
-    let join = format!(
-        "--join {} --bootstrap-expect 3 --shards 1 --state log",
-        addrs.join(",")
-    );
-    let start = |n: usize| {
-        Puppet::start(
-            &scratch,
-            &format!("--name n{n} --listen {} {join}", addrs[n]),
-        )
-    };
+    let fleet = Fleet::new(&scratch, 3, None).shards(1);
+    let start = |n| Puppet::start(&scratch, &format!("{} --state log", fleet.flags(n)));
     let mut proxies = Vec::from([0, 1, 2].map(start));
     let arrival = |proxies: &[Puppet]| {
         let mut each = proxies.iter().enumerate().cycle();

@@ -9,12 +9,11 @@ fn start(scratch: &Scratch) -> (Puppet, Node, String) {
     let mut member = Puppet::alone(scratch, "--state log --timer /timer");
     member.node.operational();
     let flags = format!(
-        "--name gateway --non-member --listen 127.0.0.1:0 --join {} --key path:1 --http 127.0.0.1:0 --node-http 0 --node-http-host test",
+        "--name gateway --non-member --listen 127.0.0.1:0 --join {} --key path:1 --node-http 0 --node-http-host test",
         member.node.addr
     );
-    let mut gateway = scratch.proxy(&Vec::from_iter(flags.split(' ')));
-    let [http, probes] = ["serves_http", "serves_health"]
-        .map(|event| gateway.event(event)["addr"].as_str().unwrap().to_owned());
+    let (mut gateway, http) = scratch.proxy(&flags);
+    let probes = gateway.address("serves_health");
     for probe in ["GET /readyz", "GET /settledz"] {
         until(
             || send(&probes, probe, "", b"").read(),

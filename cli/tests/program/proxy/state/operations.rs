@@ -80,7 +80,7 @@ impl Proxy {
         until(post, |response| response.status() == 200).text()
     }
 
-    fn rejects(&mut self, reason: &str) {
+    fn rejects(&self, reason: &str) {
         self.0.logs(&[reason]);
         assert_eq!(
             send(&self.1, "GET /counters/ann", "", b"").read().status(),
@@ -89,8 +89,7 @@ impl Proxy {
     }
 
     fn stop(mut self) {
-        self.0.signal("TERM");
-        assert!(self.0.ended().success());
+        self.0.terminate();
     }
 }
 
@@ -230,6 +229,7 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_wrong_password_and_failing_commits_are_conditions() {
     let Some(site) = Site::new("store-conditions") else {
         return;

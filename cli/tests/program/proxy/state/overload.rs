@@ -48,13 +48,12 @@ impl Pool {
             });
         }
         let arguments = format!(
-            "{ALONE} --http 127.0.0.1:0 --node-http 127.0.0.1:0 --node-http-host test --key path:1 --ready /ready \
+            "{ALONE} --node-http 127.0.0.1:0 --node-http-host test --key path:1 --ready /ready \
              --upstream http://{} {flags}",
             listener.local_addr().unwrap()
         );
-        let mut node = scratch.proxy(&arguments.split_whitespace().collect::<Vec<_>>());
-        let mut address = |event| node.event(event)["addr"].as_str().unwrap().to_owned();
-        let (http, probes) = (address("serves_http"), address("serves_health"));
+        let (mut node, http) = scratch.proxy(&arguments);
+        let probes = node.address("serves_health");
         send(&http, "GET /c/first", "", b"").read().is(200, "");
         Self {
             node,

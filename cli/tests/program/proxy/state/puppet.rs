@@ -55,6 +55,12 @@ impl Puppet {
         Self::start_by(scratch, &[], arguments)
     }
 
+    /// Starts the proxy of another release.
+    pub(super) fn start_program(scratch: &Scratch, program: &str, arguments: &str) -> Self {
+        let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, program];
+        Self::start_by(scratch, &in_place_of_funk, arguments)
+    }
+
     /// Starts the proxy by way of a program that ends as `funk`.
     pub(super) fn start_by(scratch: &Scratch, way: &[&str], arguments: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -78,14 +84,8 @@ impl Puppet {
                 });
             }
         });
-        let arguments = format!(
-            "proxy --json --http 127.0.0.1:0 --upstream http://{upstream} --key path:1 {arguments}"
-        );
-        let mut node = scratch.start(way, &arguments.split_whitespace().collect::<Vec<_>>());
-        let http = node.event("serves_http")["addr"]
-            .as_str()
-            .unwrap()
-            .to_owned();
+        let flags = format!("--upstream http://{upstream} --key path:1 {arguments}");
+        let (node, http) = scratch.proxy_by(way, &flags);
         Self {
             node,
             http,

@@ -1,6 +1,5 @@
 //! What the repeat of a request with an `Idempotency-Key` gets.
 
-use std::net::TcpStream;
 use std::time::Duration;
 
 use super::KEY;
@@ -112,7 +111,7 @@ fn recorded_responses_do_not_count_against_the_limit_of_the_store() {
 }
 
 #[test]
-#[ignore = "waits 30 s for a receipt to expire"]
+#[ignore = "waits 30 s for a receipt to expire: .ci/full proxy"]
 fn long_an_idempotency_key_is_forgotten_after_its_retention_time() {
     let scratch = Scratch::new("state-retention");
     let proxy = Puppet::alone(&scratch, "--state log --keep-idempotency-keys 30");
@@ -136,7 +135,7 @@ fn a_chunked_body_is_compared_before_a_response_is_replayed() {
     proxy.next("POST /c/ann").respond(200, "first");
     client.read().is(200, "first");
     for (body, status) in [(&long[..], 200), (&long[1..], 422)] {
-        let mut client = Peer::new(TcpStream::connect(&proxy.http).unwrap());
+        let mut client = Peer::connect(&proxy.http).unwrap();
         let head = format!("POST /c/ann HTTP/1.1\r\nHost: test\r\n{KEY}Transfer-Encoding: chunked");
         client.write(&format!(
             "{head}\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",

@@ -13,7 +13,7 @@ use super::collections::respond_with;
 use super::puppet::{Handler, Puppet, send};
 use super::upgrade::{export, with_postgres};
 use crate::common::{HANG, Scratch, heavy, until};
-use crate::released_data::unpack;
+use crate::released_data::{released_fleet, unpack};
 
 /// The directories of three killed proxies for each store, a dump of PostgreSQL, a backup, an export, and the rows in `expected.json`.
 /// Two keys have a map and a log. `room` runs the job `endless`, and the messages `0` to `9` wait for `receiver`.
@@ -62,18 +62,12 @@ impl<'a> Opened<'a> {
     /// Starts three proxies on the directories in `folder`, at the addresses that their logs name.
     fn directories(scratch: &'a Scratch, folder: &str, store: &str) -> Self {
         let ports = FixedPorts::Released.claim();
-        let start = |n: u16| {
-            let dir = scratch.join(&format!("{folder}/n{n}"));
-            let arguments = format!(
-                "--name n{n} --listen 127.0.0.1:820{n} --join 127.0.0.1:8201,127.0.0.1:8202,127.0.0.1:8203 --shards 64 \
-                 --data-dir {dir} --state {store} {}",
-                handlers(scratch)
-            );
-            Puppet::start(scratch, &arguments)
-        };
+        let fleet = released_fleet(scratch, folder).founders(0);
+        let flags = format!("--state {store} {}", handlers(scratch));
+        let start = |at| Puppet::start(scratch, &format!("{} {flags}", fleet.flags(at)));
         Self {
             _ports: Some(ports),
-            ..Self::of(scratch, (1..=3).map(start).collect())
+            ..Self::of(scratch, (0..3).map(start).collect())
         }
     }
 
@@ -246,6 +240,7 @@ fn unpacked(archive: &str, name: &str) -> Scratch {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_collections_of_0335000a_open_from_each_store() {
     let (_heavy, scratch) = (
         heavy(),
@@ -271,6 +266,7 @@ fn the_export_of_0335000a_is_imported() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_steps_of_41845201_open_from_each_store() {
     let (_heavy, scratch) = (heavy(), &unpacked(STEPS_OF_41845201, "steps-41845201"));
     Opened::directories(scratch, "log", "log").check_steps();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use funk_harness::Signal;
 use funk_harness::postgres_server::Postgres;
 use serde_json::json;
 
@@ -68,7 +69,7 @@ fn stop_with_sockets(proxy: &Puppet, key: &str, count: usize) -> Vec<(Peer, Hand
         let (client, socket) = proxy.call(&format!("GET /c/{key}"), UPGRADE);
         accept(client, socket)
     }));
-    proxy.node.signal("TERM");
+    proxy.node.signal(Signal::TERM);
     for (_, socket) in &mut sockets {
         socket.peer.closed();
     }
@@ -76,6 +77,7 @@ fn stop_with_sockets(proxy: &Puppet, key: &str, count: usize) -> Vec<(Peer, Hand
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn e30_saves_queue_behind_a_commit_and_reveal_nothing_of_it() {
     let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-saves")) else {
         return;
@@ -122,7 +124,7 @@ fn e31_a_proxy_that_stops_serves_requests_while_it_awaits_saves_and_passes_new_s
         .begin("POST", "/submit", b"[]")
         .read()
         .is(400, "outside a request");
-    assert!(leaving.node.ended().success());
+    leaving.node.succeeds();
     assert!(!leaving.node.log().contains("gave up"));
 }
 
@@ -159,11 +161,11 @@ fn e31_a_proxy_reports_the_saves_that_it_gives_up() {
     proxy
         .node
         .logs(&["gave up waiting for the saves", "raise --shutdown-timeout"]);
-    proxy.node.ended();
+    proxy.node.wait();
 }
 
 #[test]
-#[ignore = "it takes half a minute; .ci/full runs it"]
+#[ignore = "takes half a minute: .ci/full proxy"]
 fn long_a_stop_stores_the_saves_of_3000_sockets_and_those_that_outlast_a_drain() {
     const SOCKETS: usize = 3_000;
     const SLOW_SAVES: usize = 60;
@@ -188,7 +190,7 @@ fn long_a_stop_stores_the_saves_of_3000_sockets_and_those_that_outlast_a_drain()
     }));
     saves.expect("POST", "/rollback", 204, "");
     assert!(outcomes.into_iter().all(is_durable));
-    assert!(leaving.node.ended().success());
+    leaving.node.succeeds();
     let (_client, reader) = staying.call(&format!("GET /c/{key}"), "");
     reader
         .state("GET", "/maps/left")

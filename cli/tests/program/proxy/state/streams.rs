@@ -146,15 +146,11 @@ fn the_status_in_the_trailers_of_a_grpc_call_decides() {
         .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
         .unwrap();
     let arguments = format!(
-        "--name n1 --listen 127.0.0.1:0 --shards 1 --http 127.0.0.1:0 --key path:1 --state log --upstream http://{}",
+        "--name n1 --listen 127.0.0.1:0 --shards 1 --key path:1 --state log --upstream http://{}",
         listener.local_addr().unwrap()
     );
     runtime.spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
-    let mut node = scratch.proxy(&arguments.split(' ').collect::<Vec<_>>());
-    let http = node.event("serves_http")["addr"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let (_node, http) = scratch.proxy(&arguments);
     for (value, status, stored) in [
         ("before", "0", "before"),
         ("before, failed", "9", "before"),

@@ -1,5 +1,6 @@
 //! Rules E18 and E24 for `GET URL/wait` with a cursor.
 
+use funk_harness::Signal;
 use serde_json::{Value, json};
 
 use super::handlers::request;
@@ -46,8 +47,8 @@ fn e18_a_cursor_outlives_the_owner_and_reports_each_gap() {
     assert_eq!(page["entries"][0]["index"], 0);
     reader.respond(200, "");
     client.read().is(200, "");
-    leaving.node.signal("TERM");
-    leaving.node.ended();
+    leaving.node.signal(Signal::TERM);
+    leaving.node.wait();
     let (_client, reader) = staying.call("GET /c/reader", "");
     let mut next = || {
         page = wait(&reader.url(&other), &page["cursor"]);

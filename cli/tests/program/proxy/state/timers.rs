@@ -99,6 +99,7 @@ fn a_timer_that_is_moved_on_its_way_to_the_program_has_no_effect() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn timers_that_hang_yield_to_others() {
     // More than a node starts at once.
     const KEYS: usize = 260;

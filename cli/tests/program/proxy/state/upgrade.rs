@@ -7,16 +7,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use funk::NodeStatus;
+use funk_harness::fleet::Fleet;
 use funk_harness::ports::FixedPorts;
+use funk_harness::process::released_funk;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::examples::retry_until;
 use super::postgres_server::Postgres;
 use super::puppet::{Handler, Puppet};
-use crate::common::{Node, Scratch, free, heavy, until};
-use crate::released_data::unpack;
+use crate::common::{Node, Scratch, heavy, until};
+use crate::released_data::{released_fleet, unpack};
 
 const NEW: &str = env!("CARGO_BIN_EXE_funk");
 /// Three proxies with each store, and their export. The archive has a README.
@@ -63,27 +64,32 @@ fn handle(mut handler: Handler) {
 
 struct Proxies<'a> {
     scratch: &'a Scratch,
-    /// The folder of their data directories.
-    folder: &'a str,
+    fleet: Fleet<'a>,
     store: &'a str,
-    addrs: [String; 3],
     http: Mutex<[String; 3]>,
 }
 
-impl Proxies<'_> {
-    fn start(&self, at: usize, program: &str) -> Node {
-        self.start_expecting(at, program, 3)
+impl<'a> Proxies<'a> {
+    fn new(scratch: &'a Scratch, fleet: Fleet<'a>, store: &'a str) -> Self {
+        Self {
+            scratch,
+            fleet,
+            store,
+            http: Mutex::default(),
+        }
     }
 
-    fn start_expecting(&self, at: usize, program: &str, expect: usize) -> Node {
-        let (name, join) = (format!("n{}", at + 1), self.addrs.join(","));
-        let (dir, listen, store) = (self.scratch.join(self.folder), &self.addrs[at], self.store);
-        let arguments = format!(
-            "--name {name} --listen {listen} --join {join} --bootstrap-expect {expect} --shards 64 --data-dir {dir}/{name} \
-             --state {store} --timer /timer"
+    fn addr(&self, at: usize) -> String {
+        self.fleet.address(at).to_string()
+    }
+
+    fn start(&self, at: usize, program: &str) -> Node {
+        let flags = format!(
+            "{} --state {} --timer /timer",
+            self.fleet.flags(at),
+            self.store
         );
-        let in_place_of_funk = ["sh", "-c", r#"shift; exec "$0" "$@""#, program];
-        let puppet = Puppet::start_by(self.scratch, &in_place_of_funk, &arguments);
+        let puppet = Puppet::start_program(self.scratch, program, &flags);
         self.http.lock().unwrap()[at] = puppet.http;
         thread::spawn(move || {
             for handler in puppet.requests {
@@ -94,15 +100,11 @@ impl Proxies<'_> {
     }
 
     fn wait_settled(&self) {
-        for addr in &self.addrs {
-            let settled = || {
-                let ran = self.scratch.funk(&["status", "--json", "--connect", addr]);
-                let status: NodeStatus =
-                    serde_json::from_str(&ran.out).map_err(|error| format!("{error}: {ran:?}"))?;
+        for at in 0..3 {
+            self.fleet.wait_settled(at, |status| {
                 let owners = status.members.iter().filter(|member| member.shards > 0);
-                status.settled().map(|_| owners.count())
-            };
-            until(settled, |owners| *owners == Ok(3)).unwrap();
+                owners.count() == 3
+            });
         }
     }
 
@@ -138,6 +140,7 @@ pub(super) fn with_postgres(test: impl FnOnce(&Postgres)) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
     let (_heavy, scratch) = (heavy(), &Scratch::new("entities-f53d3f0"));
     unpack(ENTITIES_OF_F53D3F0, scratch.path());
@@ -155,18 +158,11 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
     };
     let open = |folder: &str, store: &str| {
         let _ports = FixedPorts::Released.claim();
-        let addrs = [8201, 8202, 8203].map(|port| format!("127.0.0.1:{port}"));
-        let proxies = Proxies {
-            scratch,
-            folder,
-            store,
-            addrs,
-            http: Mutex::default(),
-        };
+        let proxies = Proxies::new(scratch, released_fleet(scratch, folder), store);
         if store == "log" {
             let nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
-            check(&proxies.addrs[0], "before the migration");
-            let dirs = ["n1", "n2", "n3"].map(|name| scratch.join(&format!("log/{name}")));
+            check(&proxies.addr(0), "before the migration");
+            let dirs = [0, 1, 2].map(|at| proxies.fleet.data_dir(at));
             let is_migrated = |dir: &String| std::path::Path::new(dir).join("entities").exists();
             until(|| dirs.iter().all(is_migrated), |all| *all);
             drop(nodes);
@@ -179,7 +175,7 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
             );
         }
         let _nodes = [0, 1, 2].map(|at| proxies.start(at, NEW));
-        check(&proxies.addrs[0], folder);
+        check(&proxies.addr(0), folder);
         assert_eq!(proxies.increment("deleted", 1_000), 1);
     };
     open("log", "log");
@@ -196,22 +192,11 @@ fn the_entities_of_f53d3f0_open_from_each_store_and_from_their_export() {
     check(&addr, "the import");
 }
 
-fn released_program() -> String {
-    std::env::var("FUNK_RELEASED_PROGRAM")
-        .expect("set FUNK_RELEASED_PROGRAM to the absolute path of `funk` of the last release")
-}
-
 /// Two nodes go forward and back while the third is old, then all go forward.
 fn count_through_an_upgrade(name: &str, store: &str) {
-    let old = &*released_program();
+    let old = &*released_funk();
     let (_heavy, scratch) = (heavy(), &Scratch::new(name));
-    let proxies = Proxies {
-        scratch,
-        folder: "nodes",
-        store,
-        addrs: free(),
-        http: Mutex::default(),
-    };
+    let proxies = Proxies::new(scratch, Fleet::new(scratch, 3, None).durable(64), store);
     let mut nodes = [0, 1, 2].map(|at| proxies.start(at, old));
     proxies.wait_settled();
 
@@ -251,8 +236,7 @@ fn count_through_an_upgrade(name: &str, store: &str) {
             (2, NEW),
         ] {
             let before = progress();
-            nodes[at].signal("TERM");
-            assert!(nodes[at].ended().success(), "{}", nodes[at].log());
+            nodes[at].terminate();
             progress();
             nodes[at] = proxies.start(at, program);
             proxies.wait_settled();
@@ -263,7 +247,7 @@ fn count_through_an_upgrade(name: &str, store: &str) {
     });
 
     let entities = || -> Vec<Value> {
-        export(scratch, &proxies.addrs[0])
+        export(scratch, &proxies.addr(0))
             .lines()
             .map(|line| line.parse().unwrap())
             .collect()
@@ -312,19 +296,14 @@ fn counts_in_postgres_stay_exact() {
 #[test]
 #[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
 fn the_entities_are_transferred_between_the_releases_in_both_directions() {
-    let old = &*released_program();
+    let old = &*released_funk();
     let (_heavy, scratch) = (heavy(), &Scratch::new("upgrade-transfer"));
-    let proxies = Proxies {
-        scratch,
-        folder: "nodes",
-        store: "log",
-        addrs: free(),
-        http: Mutex::default(),
-    };
+    let fleet = Fleet::new(scratch, 3, None).founders(1).durable(64);
+    let proxies = Proxies::new(scratch, fleet, "log");
     let funk =
-        |arguments: &[&str]| scratch.funk(&[arguments, &["--connect", &proxies.addrs[0]]].concat());
+        |arguments: &[&str]| scratch.funk(&[arguments, &["--connect", &proxies.addr(0)]].concat());
     let status = || funk(&["status", "--json"]).json().remove(0);
-    let mut first = proxies.start_expecting(0, old, 1);
+    let mut first = proxies.start(0, old);
     first.event("shards_gained");
 
     // Values of up to 500 kB. Together they exceed the 64 MiB after which the log is purged.
@@ -336,7 +315,7 @@ fn the_entities_are_transferred_between_the_releases_in_both_directions() {
     std::fs::write(&file, lines.join("\n")).unwrap();
     funk(&["state", "import", &file]).succeeds();
     let files = || {
-        let files = std::fs::read_dir(scratch.join("nodes/n1")).unwrap();
+        let files = std::fs::read_dir(proxies.fleet.data_dir(0)).unwrap();
         Vec::from_iter(files.map(|file| file.unwrap().file_name().into_string().unwrap()))
     };
     until(files, |names| {
@@ -345,7 +324,7 @@ fn the_entities_are_transferred_between_the_releases_in_both_directions() {
 
     let join = |at: usize, program: &str, leader: &str| {
         assert_eq!(status()["leader"], leader);
-        let mut node = proxies.start_expecting(at, program, 0);
+        let mut node = proxies.start(at, program);
         node.event("shards_gained");
         assert_eq!(status()["leader"], leader);
         node
@@ -361,6 +340,6 @@ fn the_entities_are_transferred_between_the_releases_in_both_directions() {
     // An owner exports its own copy, and that of n3 has passed through both transfers.
     funk(&["drain", "n1"]).succeeds();
     funk(&["drain", "n2"]).succeeds();
-    let exported = export(scratch, &proxies.addrs[2]);
+    let exported = export(scratch, &proxies.addr(2));
     assert!(BTreeSet::from_iter(exported.lines()) == lines.iter().map(String::as_str).collect());
 }

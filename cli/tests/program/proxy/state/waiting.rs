@@ -1,7 +1,5 @@
 //! Waiting for a key blocks nothing else.
 
-use std::net::TcpStream;
-
 use super::KEY;
 use super::puppet::{Peer, Puppet, send};
 use crate::common::Scratch;
@@ -10,7 +8,7 @@ const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
 
 /// Sends only the head of a request.
 fn begin_upload(proxy: &Puppet, headers: &str) -> Peer {
-    let mut client = Peer::new(TcpStream::connect(&proxy.http).unwrap());
+    let mut client = Peer::connect(&proxy.http).unwrap();
     client.write(&format!(
         "POST /c/ann/upload HTTP/1.1\r\nHost: test\r\n{headers}\r\n"
     ));
