@@ -33,7 +33,8 @@ def copy_tracked_files(copy: Path) -> None:
 
 
 def rename_core(copy: Path) -> None:
-    replace(copy / "core/Cargo.toml", '[package]\nname = "funk"', '[lib]\nname = "funk"\n\n[package]\nname = "funk-core"')
+    replace(copy / "core/Cargo.toml", '[package]\nname = "funk"', '[package]\nname = "funk-core"')
+    replace(copy / "core/Cargo.toml", "\n[lib]\n", '\n[lib]\nname = "funk"\n')
     replace(copy / "Cargo.toml", "\nfunk = { path", '\nfunk = { package = "funk-core", path')
     replace(copy / "Cargo.toml", "\nfunk = { opt-level", "\nfunk-core = { opt-level")
     replace(copy / "Cargo.lock", '"funk"', '"funk-core"')
