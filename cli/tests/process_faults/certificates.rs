@@ -51,7 +51,7 @@ fn read(folder: &Path, file: &str) -> String {
 }
 
 /// Starts the stranger, and waits until he and the first node of the cluster have said `reason` of each other.
-fn is_refused(test_dir: &TestDir, fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
+fn is_refused(fleet: &Fleet<'_>, tls: &PathBuf, reason: &str) {
     let node = fleet.process(0);
     let from = node.stderr.count();
     let address = free_address();
@@ -81,7 +81,7 @@ fn strangers_are_refused_and_both_sides_say_why() {
     load.wait_answers(1, "before the first stranger");
 
     let other = authority(&test_dir, "other", &[STRANGER]);
-    is_refused(&test_dir, &fleet, &other, "another authority");
+    is_refused(&fleet, &other, "another authority");
 
     let ours = Authority::from_pem(&read(&tls, "ca.pem"), &read(&tls, "ca.key"))
         .expect("it was just made");

@@ -137,7 +137,7 @@ fn a_certificate_that_ends_soon_is_in_the_log_and_the_status() {
         write(&format!("{}.key", name.name()), &issued.key_pem);
     }
     let tls = scratch.join("");
-    let mut node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0", "--tls", &tls]);
+    let node = scratch.node(&["--name", "n1", "--listen", "127.0.0.1:0", "--tls", &tls]);
     let warning = "the certificate of node `n1` expires on 2049-01-01 00:00 UTC; \
                    issue a new one with `funk ca issue DIR n1 --force`";
     node.logs(&["WARN", warning]);

@@ -246,7 +246,7 @@ fn a_node_of_another_authority_is_refused_and_both_logs_say_why() {
         "--tls",
         &dirs[1],
     ];
-    let mut stranger = scratch.node(&listen);
+    let stranger = scratch.node(&listen);
     let stranger_addr = format!("addr={}", stranger.addr);
     ours.logs(&["connection refused", &stranger_addr, "another authority"]);
     stranger.logs(&[

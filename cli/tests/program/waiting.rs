@@ -114,7 +114,6 @@ fn nodes_and_commands_find_each_other_by_name() {
     scratch.funk(&["ca", "init", &tls]).succeeds();
     scratch.funk(&["ca", "issue", &tls, "n3"]).succeeds();
     let join = ["--join", "nobody.invalid:7401", "--tls", &tls];
-    let mut third =
-        scratch.node(&[&["--name", "n3", "--listen", "127.0.0.1:0"][..], &join].concat());
+    let third = scratch.node(&[&["--name", "n3", "--listen", "127.0.0.1:0"][..], &join].concat());
     third.logs(&["WARN", "no address is known for nobody.invalid:7401"]);
 }

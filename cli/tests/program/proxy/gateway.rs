@@ -110,7 +110,7 @@ fn assert_has(text: &str, parts: &[&str]) {
 #[test]
 fn messages_are_translated_as_a_gateway_must() {
     let scratch = Scratch::new("proxy-gateway");
-    let (mut proxy, closed) = start(&scratch, &[], "--upstream-keep-alive 600");
+    let (proxy, closed) = start(&scratch, &[], "--upstream-keep-alive 600");
     the_program_learns_where_a_request_came_from(&proxy);
     unusual_targets_pass_or_are_rejected(&proxy);
     interim_responses_precede_their_own_final_response(&proxy);

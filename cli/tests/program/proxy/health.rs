@@ -246,7 +246,7 @@ fn no_request_is_rejected_while_the_last_pair_terminates(
 #[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_program_that_is_down_hangs_or_keeps_crashing_loses_its_shards_and_a_slow_one_does_not() {
     let scratch = Scratch::new("proxy-unhealthy");
-    let mut proxies = Proxy::cluster::<4>(
+    let proxies = Proxy::cluster::<4>(
         &scratch,
         "--hang-timeout 2 --acquire /acquire --release /release",
     );
@@ -340,7 +340,7 @@ fn a_grpc_server_that_ignores_everything_but_http2_is_healthy() {
     use std::io::{Read, Write};
 
     let scratch = Scratch::new("proxy-only-http2");
-    let [mut proxy] = Proxy::cluster(&scratch, "--hang-timeout 2");
+    let [proxy] = Proxy::cluster(&scratch, "--hang-timeout 2");
     proxy.lines(1);
     let listener = std::net::TcpListener::bind(proxy.upstream).unwrap();
     std::thread::spawn(move || {

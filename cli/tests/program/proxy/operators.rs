@@ -66,7 +66,7 @@ fn requests_pass_through_tls_and_a_unix_socket_and_are_logged() {
         let flags = format!(
             "--upstream unix:{socket} --http-cert {certificate} --http-key {key} --access-log {log} --replace-forwarded"
         );
-        let mut inner = Single::start(&scratch, &[], &flags);
+        let inner = Single::start(&scratch, &[], &flags);
         let flags = format!(
             "--upstream https://{} --upstream-ca {certificate}",
             inner.http

@@ -77,7 +77,7 @@ fn timers_messages_jobs_and_transactions_keep_their_kind() {
     let flags = format!(
         "--state log --timer /timer --inbox /inbox --job /job --state-url-file {file} {routes}"
     );
-    let mut proxy = Puppet::alone(&scratch, &flags);
+    let proxy = Puppet::alone(&scratch, &flags);
     let (mut client, mut handler) = proxy.call("POST /carts/sku7", "");
     save(&file, "kind=stock&key=sku7", "figs");
     handler

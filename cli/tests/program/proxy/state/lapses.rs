@@ -20,7 +20,7 @@ fn s6b_requests_timers_and_jobs_keep_their_transactions_through_pauses() {
     let scratch = Scratch::new("state-lapses");
     // The default's times, but fixed: it would adapt to the first pause, and the second would expire no lease.
     let flags = "--state log --timer /fired --job /job --timing lan";
-    let mut proxy = Puppet::alone(&scratch, flags);
+    let proxy = Puppet::alone(&scratch, flags);
     proxy.set_timer("timer", "t?at=1");
     let timer = proxy.next("POST /fired");
     let (mut client, mut starter) = proxy.call("POST /c/job", "");
@@ -53,7 +53,7 @@ fn s6b_requests_timers_and_jobs_keep_their_transactions_through_pauses() {
 #[test]
 fn s6b_a_request_without_state_outlasts_a_pause() {
     let scratch = Scratch::new("stateless-lapse");
-    let mut proxy = Puppet::alone(&scratch, "");
+    let proxy = Puppet::alone(&scratch, "");
     let (mut client, mut handler) = proxy.call("POST /c/ann", "");
     pause(&proxy);
     proxy.node.logs(&["the lease expired"]);

@@ -111,7 +111,7 @@ fn o1_a_wrong_state_creates_nothing_and_can_be_undone() {
     );
     assert_eq!(site.proxy("n1", &url).add("b"), "2");
 
-    let mut proxy = site.proxy("n1", &format!("{url}?schema=other"));
+    let proxy = site.proxy("n1", &format!("{url}?schema=other"));
     proxy.rejects("use-store");
     site.state(&proxy, &["use-store"]).succeeds();
     assert_eq!(proxy.add("c"), "1");
@@ -126,7 +126,7 @@ fn o2_staging_is_rejected_until_production_has_stopped() {
     site.sql("CREATE SCHEMA staging");
     let production = site.proxy("production", &url);
     assert_eq!(production.add("a"), "1");
-    let mut staging = site.proxy(
+    let staging = site.proxy(
         "staging",
         &format!("{url}?options=-csearch_path%3Dstaging,public"),
     );
@@ -148,7 +148,7 @@ fn o3_a_dump_is_restored_under_a_running_cluster() {
     let Some(site) = Site::new("pg-restore") else {
         return;
     };
-    let (mut proxy, dump) = (
+    let (proxy, dump) = (
         site.proxy("n1", &site.postgres.url()),
         site.scratch.join("dump"),
     );
@@ -207,7 +207,7 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
             .success()
     );
 
-    let mut proxy = site.proxy("n1", &format!("{url} --shards 8"));
+    let proxy = site.proxy("n1", &format!("{url} --shards 8"));
     proxy.rejects("keeps its entities in its log");
     site.state(&proxy, &["restore", &file]).succeeds();
     assert_eq!([proxy.add("a"), proxy.add("b")], ["1", "2"]);
@@ -222,7 +222,7 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
         .succeeds();
     assert_eq!(proxy.add("d"), "3");
 
-    let mut proxy = site.proxy("n2", "log --shards 3 --await-restore");
+    let proxy = site.proxy("n2", "log --shards 3 --await-restore");
     proxy.rejects("waits for `funk state restore`");
     site.state(&proxy, &["restore", &file]).succeeds();
     assert_eq!([proxy.add("b"), proxy.add("e")], ["2", "3"]);
@@ -251,7 +251,7 @@ fn a_wrong_password_and_failing_commits_are_conditions() {
     };
     let good = site.proxy("n1", &url);
     assert_eq!(good.add("a"), "1");
-    let mut bad = site.proxy(
+    let bad = site.proxy(
         "n2",
         &format!(
             "{} --join {} --bootstrap-expect 0",

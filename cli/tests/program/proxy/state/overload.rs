@@ -77,7 +77,7 @@ fn work_briefly(_: &Handler) {
 #[test]
 fn the_excess_of_a_burst_is_rejected_before_the_program_sees_it() {
     let scratch = Scratch::new("overload-burst");
-    let mut pool = Pool::start(&scratch, "--queue-timeout 0.5", work_briefly);
+    let pool = Pool::start(&scratch, "--queue-timeout 0.5", work_briefly);
     let responses = pool.burst(300);
     let shed = Vec::from_iter(responses.iter().filter(|response| response.status() != 200));
     for response in &shed {
@@ -101,7 +101,7 @@ fn the_excess_of_a_burst_is_rejected_before_the_program_sees_it() {
 fn only_the_excess_of_a_busy_key_is_rejected_and_the_key_is_named() {
     const REQUESTS: usize = 60;
     let scratch = Scratch::new("overload-key");
-    let mut proxy = Puppet::alone(&scratch, "--state log --queue-timeout 0");
+    let proxy = Puppet::alone(&scratch, "--state log --queue-timeout 0");
     let path = "POST /c/a%1Bn";
     let (_client, mut holder) = proxy.call(path, "");
     holder.put("first").is(204, "");
@@ -153,7 +153,7 @@ fn only_the_excess_of_a_busy_key_is_rejected_and_the_key_is_named() {
 #[test]
 fn a_probe_that_waits_behind_requests_is_no_failure() {
     let scratch = Scratch::new("overload-probe");
-    let mut pool = Pool::start(&scratch, "--no-shedding", work_briefly);
+    let pool = Pool::start(&scratch, "--no-shedding", work_briefly);
     for response in pool.burst(60) {
         response.is(200, "");
     }
@@ -194,7 +194,7 @@ fn timers_messages_and_jobs_leave_a_worker_for_requests() {
         _ => drop(gate.read()),
     };
     let flags = "--state log --timer /timer --inbox /inbox --job /job";
-    let mut pool = Pool::start(&scratch, flags, work);
+    let pool = Pool::start(&scratch, flags, work);
     for key in 0..KEYS {
         let mut client = send(&pool.http, &format!("POST /c/{key}"), "", b"");
         client.read().is(200, "");

@@ -25,7 +25,7 @@ fn stream(proxy: &Puppet) -> (Peer, Handler) {
 #[test]
 fn a_websocket_commits_while_it_is_open_and_shortly_after_its_close() {
     let scratch = Scratch::new("state-socket");
-    let mut proxy = Puppet::alone(&scratch, "--state log");
+    let proxy = Puppet::alone(&scratch, "--state log");
     let (mut client, mut socket) = proxy.call("GET /c/ann", UPGRADE);
     socket.state("GET", "").is(404, "");
     socket.put("connected");
@@ -150,7 +150,7 @@ fn the_status_in_the_trailers_of_a_grpc_call_decides() {
         listener.local_addr().unwrap()
     );
     runtime.spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
-    let (_node, http) = scratch.proxy(&arguments);
+    let (node, http) = scratch.proxy(&arguments);
     for (value, status, stored) in [
         ("before", "0", "before"),
         ("before, failed", "9", "before"),

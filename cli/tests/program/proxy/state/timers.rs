@@ -83,7 +83,7 @@ fn timers_are_limited_but_one_that_is_due_precedes_a_request() {
 #[test]
 fn a_timer_that_is_moved_on_its_way_to_the_program_has_no_effect() {
     let scratch = Scratch::new("state-timer-moved");
-    let mut proxy = Puppet::alone(&scratch, TIMERS);
+    let proxy = Puppet::alone(&scratch, TIMERS);
     let (mut client, mut earlier) = proxy.call("POST /c/ann", "");
     proxy.set_timer("ann", "t?at=1");
     let mut timer = proxy.next("POST /fired");
