@@ -19,12 +19,19 @@ const STORE_OF_98A61C3: &str = "store-1-98a61c3.tar.xz";
 /// The folder `counters` of a `FencedDir` of the second release.
 const FENCED_DIR_OF_98A61C3: &str = "fenced-dir-98a61c3.tar.xz";
 
-pub(crate) fn unpack(name: &str, into: &Path) {
+/// The tar file in an archive of `tests/released`.
+pub(crate) fn decompress(name: &str) -> Vec<u8> {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let mut packed = BufReader::new(File::open(archive.join(name)).unwrap());
     let mut unpacked = Vec::new();
     lzma_rs::xz_decompress(&mut packed, &mut unpacked).unwrap();
-    tar::Archive::new(&unpacked[..]).unpack(into).unwrap();
+    unpacked
+}
+
+pub(crate) fn unpack(name: &str, into: &Path) {
+    tar::Archive::new(&decompress(name)[..])
+        .unpack(into)
+        .unwrap();
 }
 
 /// The three nodes whose released directories are in `folder`, at the addresses that their logs name. Claim

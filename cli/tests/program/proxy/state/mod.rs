@@ -21,6 +21,7 @@ mod puppet;
 mod receipts;
 mod rejections;
 mod released;
+mod released_history;
 mod repairs;
 mod saves;
 mod steps;
@@ -144,7 +145,7 @@ fn the_first_use_locks_the_key() {
 #[test]
 fn a_cycle_and_a_hanging_timer_end_at_the_lock_timeout() {
     let scratch = Scratch::new("state-cycle");
-    let mut proxy = Puppet::start_by(
+    let proxy = Puppet::start_by(
         &scratch,
         &[
             "sh",
@@ -338,7 +339,7 @@ fn a_database_that_is_down_fails_only_uses_of_the_state_and_passwords_stay_secre
     let database = TcpListener::bind("127.0.0.1:0").unwrap();
     let location = format!("{}/shop", database.local_addr().unwrap());
     std::thread::spawn(move || database.incoming().for_each(drop));
-    let mut proxy = Puppet::alone(
+    let proxy = Puppet::alone(
         &scratch,
         &format!("--state postgres://ann:s3cret@{location}"),
     );

@@ -30,11 +30,11 @@ fn handlers(scratch: &Scratch) -> String {
 }
 
 /// Proxies whose program leaves all requests to the test.
-struct Opened<'a> {
+pub(super) struct Opened<'a> {
     scratch: &'a Scratch,
     addr: String,
-    http: String,
-    requests: mpsc::Receiver<Handler>,
+    pub(super) http: String,
+    pub(super) requests: mpsc::Receiver<Handler>,
     _nodes: Vec<crate::common::Node>,
     _ports: Option<Claim>,
 }
@@ -59,8 +59,8 @@ impl<'a> Opened<'a> {
         }
     }
 
-    /// Starts three proxies on the directories in `folder`, at the addresses that their logs name.
-    fn directories(scratch: &'a Scratch, folder: &str, store: &str) -> Self {
+    /// Starts three proxies on the directories in `folder`, at the addresses that their logs name. Further flags may follow `store`.
+    pub(super) fn directories(scratch: &'a Scratch, folder: &str, store: &str) -> Self {
         let ports = FixedPorts::Released.claim();
         let fleet = released_fleet(scratch, folder).founders(0);
         let flags = format!("--state {store} {}", handlers(scratch));
@@ -71,18 +71,22 @@ impl<'a> Opened<'a> {
         }
     }
 
-    /// Loads `file` into an empty cluster with `funk state COMMAND`.
-    fn loaded(scratch: &'a Scratch, command: &[&str], file: &str) -> Self {
-        let mut proxy = Puppet::alone(scratch, &format!("--state log {}", handlers(scratch)));
+    /// Starts one proxy, and loads data into its empty cluster with `funk state COMMAND`.
+    pub(super) fn loaded_into(scratch: &'a Scratch, store: &str, command: &[&str]) -> Self {
+        let mut proxy = Puppet::alone(scratch, &format!("--state {store} {}", handlers(scratch)));
         proxy.node.event("shards_gained");
         let opened = Self::of(scratch, vec![proxy]);
-        let file = scratch.join(file);
-        let arguments = [&["state"], command, &[&file, "--connect", &opened.addr]];
+        let arguments = [&["state"], command, &["--connect", &opened.addr]];
         scratch.funk(&arguments.concat()).succeeds();
         opened
     }
 
-    fn lines(&self) -> Vec<Value> {
+    /// The same with the log store, and with `file` as the command's last argument.
+    fn loaded(scratch: &'a Scratch, command: &[&str], file: &str) -> Self {
+        Self::loaded_into(scratch, "log", &[command, &[&scratch.join(file)]].concat())
+    }
+
+    pub(super) fn lines(&self) -> Vec<Value> {
         parse_lines(&export(self.scratch, &self.addr))
     }
 
@@ -98,7 +102,7 @@ impl<'a> Opened<'a> {
     }
 
     /// The lines that `funk state` prints. Retries, because an index may still be built.
-    fn state(&self, arguments: &[&str]) -> Vec<Value> {
+    pub(super) fn state(&self, arguments: &[&str]) -> Vec<Value> {
         let arguments = [&["state"], arguments, &["--json", "--connect", &self.addr]].concat();
         until(
             || self.scratch.funk(&arguments),
@@ -121,7 +125,12 @@ impl<'a> Opened<'a> {
             }
         }
         assert_eq!(orders, expected["orders"]);
+        self.finish_fulfil(|job| job.state("POST", "/steps/reserve").is(200, "hold-7"));
+    }
 
+    /// Sends the signal `payment` to the job `fulfil` of `7`, and waits until no job is left. `replay` makes each attempt's requests
+    /// before its wait.
+    pub(super) fn finish_fulfil(&self, replay: impl Fn(&Handler)) {
         let signal =
             json!([{"method": "PUT", "path": "/jobs/fulfil/signals/payment", "text": "paid"}]);
         let _client = send(&self.http, "POST /orders/7", "", b"");
@@ -133,7 +142,7 @@ impl<'a> Opened<'a> {
                 continue;
             };
             assert_eq!(job, "fulfil");
-            handler.state("POST", "/steps/reserve").is(200, "hold-7");
+            replay(&handler);
             // An import starts the job again, so an attempt may precede the signal.
             let payment = handler.state("POST", "/waits/payment");
             handler.respond(200, "");
