@@ -1,4 +1,4 @@
-//! The examples of the manual, with what they need to compile. `.ci/excerpts` compares them with the pages.
+//! The examples of the manual, with what they need to compile. `.ci/run links` compares them with the pages.
 #![allow(dead_code, unused_variables, reason = "they are only compiled")]
 
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! `false` unless the crate is built with `--cfg funk_mutants`. In such a build at most one fault is active on a thread, chosen by
 //! `set_mutant` or by its name in the environment variable `FUNK_MUTANT`.
 //!
-//! `.ci/mutants.txt` names the seed, scenario or test that catches each fault. `.ci/mutants` verifies that this check passes
+//! `.ci/mutants.txt` names the seed, scenario or test that catches each fault. `.ci/tool mutants` verifies that this check passes
 //! without the fault and fails with it. To add a fault:
 //!
 //! 1. Describe it in the `mutants.rs` of its crate, with the rule that it breaks.

@@ -102,6 +102,7 @@ async fn what_the_folder_refuses_is_an_error_for_the_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 async fn no_request_for_a_cart_fails_while_nodes_restart_and_crash() {
     let mut nodes = Nodes::start_all(carts, "shop").await;
     let answers = Answers::default();

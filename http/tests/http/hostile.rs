@@ -83,6 +83,7 @@ fn an_upload_that_stalls_ends_with_its_deadline() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn ten_thousand_requests_for_a_shard_that_moves_wait_and_hold_up_nobody_else() {
     simulate(async {
         let holds = Arc::new(Notify::new());

@@ -155,6 +155,7 @@ impl Clients {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 async fn five_hundred_requests_a_second_are_answered_while_nodes_restart_and_crash() {
     let mut nodes = Nodes::start_all(start, "steady").await;
     let clients = Clients {

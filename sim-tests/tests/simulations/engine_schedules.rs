@@ -49,6 +49,7 @@ fn a_pinned_seed_fails_if_it_does_not_reach_its_situation() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn random_schedules_hold() {
     let asked = std::env::var("FUNK_SEEDS")
         .ok()
@@ -69,6 +70,7 @@ fn random_schedules_hold() {
 
 /// Nodes of different capacities, shards of different weights, changes in steps: a sample of schedules.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn uneven_schedules_hold() {
     let text = std::env::var("FUNK_UNEVEN_SEEDS").unwrap_or_else(|_| "0..120".to_owned());
     let seeds = parse_seeds(&text).expect("FUNK_UNEVEN_SEEDS");

@@ -30,16 +30,19 @@ fn play_all(scenarios: impl Iterator<Item = &'static Scenario>, transport: Trans
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn every_other_scenario_holds() {
     play_all(scenarios::ALL.iter().step_by(2), Transport::Tcp);
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn and_so_do_the_others() {
     play_all(scenarios::ALL.iter().skip(1).step_by(2), Transport::Tcp);
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn some_hold_over_quic() {
     let named = OVER_QUIC.iter().filter_map(|name| scenarios::find(name));
     let named: Vec<_> = named.collect();
@@ -49,6 +52,7 @@ fn some_hold_over_quic() {
 
 /// In these seeds a client has a spare connection to a node that has left, and would use it after the restart.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_client_learns_that_a_node_has_closed_its_connections() {
     let restart = scenarios::find("rolling-restart").unwrap();
     for seed in [7, 9, 10] {
@@ -58,6 +62,7 @@ fn a_client_learns_that_a_node_has_closed_its_connections() {
 
 /// In this seed the leader's leave notice overtakes its response to a proposal.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn c7_proposals_to_a_leader_that_leaves_are_not_ambiguous() {
     let restart = scenarios::find("rolling-restart").unwrap();
     restart.run(19, Transport::Tcp).unwrap();
@@ -65,6 +70,7 @@ fn c7_proposals_to_a_leader_that_leaves_are_not_ambiguous() {
 
 /// `sim run --scenario rollouts` plays more seeds.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn rollouts_transfer_state_and_meet_bad_hooks() {
     let rollouts = scenarios::find("rollouts").unwrap();
     let mut tally = funk_sim_tests::tally::Tally::default();

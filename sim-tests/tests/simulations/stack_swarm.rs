@@ -18,6 +18,7 @@ fn run(seed: u64, transport: Transport) -> Result<u64, String> {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn seeds_hold_and_repeat() {
     for seed in 0..6 {
         let here = run(seed, Transport::Tcp).unwrap();
@@ -33,6 +34,7 @@ fn seeds_hold_and_repeat() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn seeds_hold_over_quic() {
     for seed in 0..2 {
         run(seed, Transport::Quic).unwrap();
@@ -62,6 +64,7 @@ fn a_seed_with_entities_repeats_on_each_store() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_seed_with_indexes_steps_and_repeating_timers_repeats() {
     let plan = Plan::with_entities(42, None);
     let [one, other] = [(); 2].map(|()| stack::run(&plan).unwrap());
@@ -90,6 +93,7 @@ fn i14_requests_behind_the_proxy_outlast_short_pauses() {
 
 /// After the faults both keys have timers queued for longer than a nested call waits.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_backlog_of_timers_belongs_to_the_recovery() {
     let plan = Plan {
         transport: Transport::Quic,
@@ -102,6 +106,7 @@ fn a_backlog_of_timers_belongs_to_the_recovery() {
 /// seed a node ends by itself, because of its disk, and leaves such tasks behind.
 #[allow(clippy::disallowed_methods, reason = "outside of any node")]
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn the_numbers_of_tasks_do_not_change_a_run() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()

@@ -330,6 +330,7 @@ fn the_timeline_is_xml_with_a_row_for_each_node() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_plan_from_a_file_is_the_same_run() {
     let Run {
         plan, fingerprint, ..

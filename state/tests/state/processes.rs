@@ -204,6 +204,7 @@ fn increments_in_the_log_are_exact_through_kills_and_pauses() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn increments_in_postgres_are_exact_through_kills_pauses_and_its_crash() {
     let Some(mut postgres) = Postgres::create() else {
         return;

@@ -155,6 +155,7 @@ fn the_correct_service_holds() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_double_charge_is_found_shrunk_and_replayed() {
     let brief = |seeds| Check::new(seeds).fault_duration(Duration::from_secs(1));
     let report = assert_found(brief(0..20), BUGS[0]);

@@ -40,6 +40,7 @@ fn faults(seed: u64, partitions: bool, crashes: bool) -> Faults {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn any_number_that_start_together_form_one_cluster() {
     for seed in 0..300 {
         let (count, expect) = [
@@ -74,6 +75,7 @@ fn everything_at_once(seed: u64) -> Result<World, String> {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn there_is_never_more_than_one_real_cluster() {
     one_real_cluster(400);
 }
@@ -129,6 +131,7 @@ fn either_alone(seed: u64) -> Result<World, String> {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn more_candidates_than_expected_form_one_cluster_and_join_it() {
     more_candidates_than_expected(192);
 }
@@ -147,6 +150,7 @@ fn more_candidates_than_expected(seeds: u64) {
 
 /// With few of many expected the candidates must see each other; loss and late starts do not matter.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn few_of_many_form_one_cluster_when_they_see_each_other() {
     for seed in 0..200 {
         let (count, expect) = [(9, 3), (6, 2), (9, 4), (4, 1)][seed as usize / 8 % 4];

@@ -130,6 +130,7 @@ fn p6a_the_only_voter_of_an_old_copy_does_not_lead_beside_its_cluster() {
 /// Three of five hold an entry. One of them is rolled back to before it, and another is gone. With the two that
 /// never had the entry, the rolled-back member would form a quorum.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn p6_a_store_that_was_set_back_elects_nobody_who_lacks_what_it_had_acknowledged() {
     for seed in 0..20 {
         simulate(async move {
@@ -163,6 +164,7 @@ fn p6_a_store_that_was_set_back_elects_nobody_who_lacks_what_it_had_acknowledged
 
 /// All lose their power, and the one that led does not come back.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn p6_what_is_known_outlives_a_loss_of_power_of_all() {
     for seed in 0..20 {
         simulate(async move {

@@ -211,6 +211,7 @@ fn l3_quorum_acks_come_with_every_heartbeat_and_name_when_it_was_sent() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn l3_q_is_never_later_than_an_append_that_was_answered() {
     simulate(async {
         let mut cluster = Cluster::formed(21, 3).await;
@@ -381,6 +382,7 @@ fn a_seed_repeats_its_elections_to_the_message() {
 
 /// Rule L4 relies on this: a leader's `q` is never later than the next leader's election.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn l3_l4_under_random_faults_no_quorum_is_later_than_the_next_election() {
     for seed in 30..36 {
         simulate(random_faults(seed));

@@ -180,6 +180,7 @@ fn a_large_state_is_written_again_when_the_log_has_grown_by_as_much() {
 
 /// A follower whose application is busy still votes and follows the protocol, but limits its unapplied entries.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_member_whose_application_is_far_behind_takes_no_more_entries_until_it_has_caught_up() {
     simulate(async {
         let mut cluster = Cluster::new(54);

@@ -198,6 +198,7 @@ fn the_standby_takes_over_from_a_blocked_runtime() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn no_wake_up_is_lost_while_a_task_moves_there_and_back() {
     in_every_order(|world| {
         world.spawn_task();

@@ -133,6 +133,7 @@ const CHAINS: &str = r#"
 "#;
 
 #[tokio::test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 async fn chains_are_judged_as_by_psql() {
     let Some(mut postgres) = created_unless_child().await else {
         return;
@@ -180,6 +181,7 @@ async fn chains_are_judged_as_by_psql() {
 }
 
 #[tokio::test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 async fn certificates_of_the_manual_work_as_in_psql() {
     let Some(mut postgres) = created_unless_child().await else {
         return;

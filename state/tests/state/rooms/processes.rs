@@ -207,11 +207,13 @@ fn order_through_faults(store: &str) {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn orders_in_the_log_arrive_once_through_kills_and_pauses() {
     order_through_faults("log");
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn orders_in_postgres_arrive_once_through_kills_and_pauses() {
     if let Some(mut postgres) = Postgres::create() {
         postgres.start(&[]);
@@ -220,6 +222,7 @@ fn orders_in_postgres_arrive_once_through_kills_and_pauses() {
 }
 
 #[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 fn a_browser_shows_each_post_once_through_a_kill_and_a_rolling_restart() {
     let mut nodes = nodes("chatroom", "log");
     let Some((_browser, address)) = browser() else {

@@ -344,6 +344,7 @@ fn w3_steps_count_a_crash_as_an_attempt_and_a_move_as_none() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn w3_steps_that_crash_their_nodes_leave_them_ever_more_time() {
     simulate(async {
         let mut world = World::with(rooms).await;

@@ -145,6 +145,7 @@ fn c3_a_copy_that_comes_late_is_not_brought_to_another_owner() {
 /// A caller is cut off while its call is executed, for almost as long as it waits. When it asks again it knows the owner's clock
 /// better than at first, and names a later end.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn c2_a_call_is_remembered_for_as_long_as_its_caller_waits() {
     simulate(async {
         let diary = Diary::default();

@@ -89,6 +89,7 @@ fn l9_fixed_timeouts_stay() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn l9_a_node_that_dies_while_idle_is_replaced_within_the_bound() {
     for seed in 0..2 {
         simulate(async move {

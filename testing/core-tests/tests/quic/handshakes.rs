@@ -58,6 +58,7 @@ async fn addresses_that_never_answer_get_retries_and_keep_no_peer_out() {
 /// Everything runs on one thread, so the number of handshakes that complete during one round trip says how long an established
 /// connection waits for them, on a machine of any speed.
 #[tokio::test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
 async fn a_burst_of_connections_leaves_turns_to_established_ones() {
     const BURST: usize = 2_000;
     let authority = Authority::new().unwrap();

@@ -166,11 +166,13 @@ fn repeats(network: Network) {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn the_same_seed_gives_the_same_run_and_another_seed_another_over_tcp() {
     repeats(Network::Tcp);
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn the_same_seed_gives_the_same_run_and_another_seed_another_over_quic() {
     repeats(Network::Quic);
 }

@@ -38,6 +38,7 @@ fn formed(count: usize) -> Net {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn m18_nodes_that_overload_their_machine_at_the_start_come_to_agree() {
     for seed in 0..3 {
         let mut net = Net::started(seed, 40);

@@ -154,6 +154,7 @@ fn a_node_that_has_news_of_itself_when_all_others_die_finds_out() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn bad_links_alone_make_nobody_fail() {
     let mut net = Net::new(9);
     (net.loss, net.twice, net.delay) = (20, 20, Duration::from_millis(60));
@@ -243,6 +244,7 @@ fn split(net: &mut Net, right: &[&str]) {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn halves_of_a_long_partition_become_one_membership_again() {
     for (seed, minutes) in [(0, 1), (1, 10), (2, 10), (3, 15)] {
         let mut net = formed(seed, 6);
@@ -266,6 +268,7 @@ fn halves_of_a_long_partition_become_one_membership_again() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn one_node_cut_off_for_long_is_taken_back_and_so_is_everybody_by_it() {
     for (seed, alone) in [(0, "n0"), (1, "n2")] {
         let mut net = formed(seed, 5);
@@ -278,6 +281,7 @@ fn one_node_cut_off_for_long_is_taken_back_and_so_is_everybody_by_it() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn halves_find_each_other_through_failed_members_when_the_seed_is_gone() {
     let mut net = formed(1, 6);
     net.crash("n0");
@@ -289,6 +293,7 @@ fn halves_find_each_other_through_failed_members_when_the_seed_is_gone() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn halves_find_each_other_through_seeds_when_all_else_is_forgotten() {
     let mut net = formed(1, 4);
     split(&mut net, &["n2", "n3"]);
@@ -300,6 +305,7 @@ fn halves_find_each_other_through_seeds_when_all_else_is_forgotten() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn dead_members_are_shown_for_stale_after_and_then_neither_shown_nor_resurrected() {
     let mut net = formed(1, 4);
     net.crash("n2");

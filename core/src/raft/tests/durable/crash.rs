@@ -128,6 +128,7 @@ const PREALLOCATING: &[Op] = &[
 ];
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_crash_at_every_write_into_preallocated_zeros_loses_nothing() {
     let is_cut = |operation: &u64| {
         let cuts = CUTS.map(|cut| on_a_node(cut_at(PREALLOCATING, *operation, cut, None)));

@@ -31,6 +31,7 @@ fn operations(source: &Replica) -> u64 {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_power_cut_at_any_operation_leaves_a_whole_checkpoint() {
     let source = Replica::on(&SimDisk::new(), ENDS[3]);
     for operation in 0..=operations(&source) {

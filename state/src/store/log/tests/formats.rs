@@ -123,6 +123,7 @@ fn a_file_of_format_2_opens_whole_and_accepts_changes() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn a_migration_under_writes_survives_a_power_cut_at_any_operation() {
     let old = unpack(include_bytes!("format-1.gz"));
     let migrate = |disk: &SimDisk| {

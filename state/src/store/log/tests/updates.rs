@@ -243,6 +243,7 @@ fn d12_a_partial_table_is_neither_read_nor_sent() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn d12_after_a_power_cut_at_any_operation_the_log_or_another_update_completes_the_table() {
     let source = Replica::on(&SimDisk::new(), 24);
     let old = SimDisk::new();
