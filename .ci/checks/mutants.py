@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -118,6 +119,8 @@ def run(*command: str | Path, fault: str | None = None, folder: Path = ROOT, tim
     """Cached, because several faults may share a check, which needs to pass without them only once."""
     # With CI=true a test that cannot run here fails, and is not taken for one that passes.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("FUNK_")} | {"CI": "true"}
+    # Cargo would set these for a test, among them the seed of property tests.
+    environment |= tomllib.loads((ROOT / ".cargo/config.toml").read_text(encoding="utf-8"))["env"]
     if fault:
         environment["FUNK_MUTANT"] = fault
     try:
@@ -141,10 +144,10 @@ def test_catches(fault: str, target: str, name: str, programs: Programs) -> bool
     matches = [test for test in listed if f"::{test}".endswith(f"::{name}")]
     if len(matches) != 1:
         raise Failure(f"{len(matches)} tests of {target} have this name; exactly one must")
-    ran = run(program, "--exact", matches[0], folder=folder)
+    ran = run(program, "--include-ignored", "--exact", matches[0], folder=folder)
     if "test result: ok. 1 passed" not in ran.stdout:
         raise unexpected("the test does not pass without the fault", ran)
-    ran = run(program, "--exact", matches[0], fault=fault, folder=folder)
+    ran = run(program, "--include-ignored", "--exact", matches[0], fault=fault, folder=folder)
     if ran.returncode != 0 and "test result: FAILED. 0 passed; 1 failed" not in ran.stdout:
         raise unexpected("the test program ended without a result", ran)
     return ran.returncode != 0
