@@ -45,8 +45,8 @@ def rustdoc() -> None:
     # Rustdoc keeps the crates of earlier runs in its navigation and its search.
     if not documents_exactly(crates):
         remove(RUSTDOC)
-    # funk-features has no pages. With it, cargo reuses the dependencies that clippy has checked.
-    packages = [f"--package={crate}" for crate in ["funk-features", *crates]]
+    # funk-features has no pages. With it and the feature s3, cargo reuses the dependencies that clippy has checked.
+    packages = ["--features=funk-cli/s3", *(f"--package={crate}" for crate in ["funk-features", *crates])]
     run("cargo", "doc", "--quiet", "--no-deps", "--locked", *packages, cwd=ROOT, env={"RUSTDOCFLAGS": "--cfg tokio_unstable -D warnings"})
 
 
