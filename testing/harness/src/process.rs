@@ -34,6 +34,15 @@ pub fn built(program: &str) -> PathBuf {
     test.ancestors().nth(2).unwrap().join(program)
 }
 
+/// Removes the variables that would change a node's log: `FUNK_LOG`, and those for tests, which it warns are no settings.
+pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
+    command
+        .env_remove("FUNK_LOG")
+        .env_remove("FUNK_FIRST_SEED")
+        .env_remove("FUNK_RELEASED_PROGRAM")
+        .env_remove("FUNK_RELEASED_VERSION")
+}
+
 /// A process that is killed when it is dropped, for a test that handles the output itself.
 pub struct Running(pub Child);
 
@@ -94,9 +103,8 @@ impl Process {
     }
 
     fn record(mut command: Command, test_dir: &TestDir, number: u32, name: &str) -> Self {
-        let mut child = command
+        let mut child = without_test_variables(&mut command)
             .env("XDG_DATA_HOME", test_dir.folder().join("data"))
-            .env_remove("FUNK_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::fleet::Fleet;
 use crate::ports::free_address;
 pub use crate::process::PATIENCE as HANG;
-use crate::process::{Process, funk};
+use crate::process::{Process, funk, without_test_variables};
 use crate::test_dir::TestDir;
 
 /// Looks again and again until it is as it should be, where nothing tells when that is.
@@ -129,11 +129,10 @@ impl Deref for Scratch {
 fn command(test_dir: &TestDir, way: &[&str], arguments: &[&str]) -> Command {
     let words = [way, &[funk()], arguments].concat();
     let mut command = Command::new(words[0]);
-    command
+    without_test_variables(&mut command)
         .args(&words[1..])
         .env("XDG_DATA_HOME", test_dir.folder().join("data"))
         .env("TMPDIR", test_dir.folder())
-        .env_remove("FUNK_LOG")
         .stdin(Stdio::null());
     command
 }
