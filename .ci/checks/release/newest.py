@@ -24,6 +24,7 @@ DEV_DEPENDENCIES = """\
 futures-util = { version = "0.3", default-features = false }
 http-body-util = "0.1"
 tower = { version = "0.5", features = ["util"] }
+tracing = { version = "0.1", default-features = false }
 """
 REPORTED = ("tokio", "axum", "turmoil")
 # Only a hang takes this long.
