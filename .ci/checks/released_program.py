@@ -1,4 +1,4 @@
-"""Builds the program of a release from its commit, unless it is there already."""
+"""Builds the program of a release from its commit, unless it is there already. Prints its path."""
 
 import argparse
 import tempfile
@@ -26,8 +26,9 @@ def build(commit: str) -> Path:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog=".ci/tool released_program", description=__doc__)
-    parser.add_argument("commit", nargs="?", default=RELEASES[-1], choices=RELEASES, metavar="COMMIT", help="default: the last release")
-    print(build(parser.parse_args().commit))
+    commits = {commit[:8]: commit for commit in RELEASES}
+    parser.add_argument("commit", nargs="?", default=RELEASES[-1][:8], choices=commits, help="default: the last release")
+    print(build(commits[parser.parse_args().commit]))
 
 
 if __name__ == "__main__":

@@ -240,6 +240,8 @@ FULL_VARIABLES = {
 INTEGRATIONS = "--package funk-example-grpc --package funk-example-opentelemetry"
 # For tests that must not skip themselves.
 STRICT_TESTS = f"CI=true {TESTS}"
+UPGRADE_TESTS = f"""{STRICT_TESTS} --test process_faults -- --ignored --nocapture upgrade::
+{STRICT_TESTS} --test program -- --ignored --nocapture upgrade:: kinds::"""
 
 FULL = [
     build(
@@ -375,11 +377,18 @@ FULL = [
         "upgrade",
         "a rolling upgrade from the last release under load, and back: of nodes, of proxies with each store, and of both SDKs",
         f"""export FUNK_RELEASED_PROGRAM=$released
-        {STRICT_TESTS} --test process_faults -- --ignored --nocapture upgrade::
-        {STRICT_TESTS} --test program -- --ignored --nocapture upgrade:: kinds::
+        {UPGRADE_TESTS}
         .ci/tool sdks.released "$funk" upgrade""",
         load=Load.CLOCK, after=("build", "released"), tests=PROGRAM, paths=(*PYTHON_SDK, *TYPESCRIPT_SDK, PROGRAMS),
         tools=("postgresql", "node"),
+    ),
+    full(
+        "protocol-upgrade",
+        "the upgrade of nodes and proxies from 0.1.2, the last release with an older protocol; only that shows the change of version",
+        f"""FUNK_RELEASED_PROGRAM=$(.ci/tool released_program 41845201)
+        export FUNK_RELEASED_PROGRAM FUNK_RELEASED_VERSION=6
+        {UPGRADE_TESTS}""",
+        load=Load.IDLE, after=("build",), tests=PROGRAM, tools=("postgresql",),
     ),
     full(
         "properties",
