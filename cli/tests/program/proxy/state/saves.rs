@@ -140,7 +140,7 @@ fn a_move_without_a_stop_awaits_saves_too() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             scratch
-                .funk(&["ctl", "drain", "n1", "--connect", address])
+                .funk(&["ctl", "drain", "n2", "--connect", address])
                 .succeeds()
         });
         socket.peer.closed();
