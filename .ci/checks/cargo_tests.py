@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from .commands import expect
 from .project import ROOT, files
@@ -24,16 +25,22 @@ def count_passed(output: str) -> int:
     return sum(map(int, re.findall(r"^test result: ok\. (\d+) passed", output, re.MULTILINE)))
 
 
-def ignored_tests(package: workspace.Package) -> list[tuple[str, str]]:
-    """The reason and the name of each ignored test that the package compiles."""
+class Ignored(NamedTuple):
+    file: str
+    reason: str
+    name: str
+
+
+def ignored_tests(package: workspace.Package) -> list[Ignored]:
+    """The ignored tests that the package compiles."""
     sources = [file for file in files("*.rs") if file.startswith(tuple(f"{folder}/" for folder in package.tested_folders))]
-    return [found for file in sources for found in IGNORED.findall((ROOT / file).read_text(encoding="utf-8"))]
+    return [Ignored(file, *found) for file in sources for found in IGNORED.findall((ROOT / file).read_text(encoding="utf-8"))]
 
 
 def tests_of_check(check: str, packages: Sequence[str]) -> list[str]:
     """The names of the tests whose reason for being ignored is that this check of the gate runs them."""
     tests = [test for package in workspace.packages() if package.name in packages for test in ignored_tests(package)]
-    return [name for reason, name in tests if reason.endswith(f".ci/run {check}")]
+    return [test.name for test in tests if test.reason.endswith(f".ci/run {check}")]
 
 
 def cargo_test(arguments: Sequence[str]) -> str:

@@ -38,7 +38,7 @@ GATE = [
         # With funk-features, the second command reuses the dependencies that the first has checked.
         f"""{CLIPPY} --all-targets --features funk-cli/s3 -- -D warnings
         {CLIPPY} --package funk-features --package funk-state --no-default-features -- -D warnings""",
-        load=Load.CARGO, tests=TESTED, paths=("clippy.toml",), job="lints",
+        load=Load.CARGO, tests=TESTED, paths=("clippy.toml",), scans=("*clippy.toml",), job="lints",
     ),
     build("rustdoc", "documents the published crates", ".ci/book rustdoc"),
     # The last check that holds cargo's lock, so that the tests never wait for the lock.
@@ -99,7 +99,7 @@ GATE = [
         load=Load.CLOCK, after=("build",), part_of="tests", job="tests",
         paths=(
             "deploy", "README.md", "docs/learning/tutorial.md", "docs/building/services-and-calls.md",
-            "docs/operating/production.md", "docs/operating/health.md", "docs/operating/monitoring",
+            "docs/operating/production.md", "docs/operating/health.md", "docs/operating/repairs.md", "docs/operating/monitoring",
         ),
     ),
     gate(
@@ -166,7 +166,7 @@ GATE = [
         load=Load.CLOCK, after=("build",), uses=("funk-cluster",), paths=("cluster/examples/workflows.rs", PROGRAMS), job="drills",
     ),
 
-    gate("format", "rustfmt", "cargo fmt --all --check", load=Load.PROCESSOR, scans=("*.rs",), job="lints"),
+    gate("format", "rustfmt", "cargo fmt --all --check", load=Load.PROCESSOR, scans=("*.rs", "*rustfmt.toml"), job="lints"),
     gate(
         "links",
         "the links, rule numbers and examples of the manual",
@@ -196,7 +196,7 @@ GATE = [
         "python-lints",
         "ruff and mypy for the scripts",
         ".ci/tool lint python",
-        load=Load.PROCESSOR, paths=(".ci/checks/linters",), scans=("*.py",), job="lints",
+        load=Load.PROCESSOR, paths=(".ci/checks/linters",), scans=("*.py", "*pyproject.toml", "*ruff.toml", ".ci/book"), job="lints",
     ),
     gate(
         "javascript-lints",

@@ -43,12 +43,17 @@ CONDA = {
 
 
 @contextmanager
-def locked(name: str) -> Iterator[None]:
-    """Waits until no other check holds the lock of this name."""
+def locked(name: str, notice: str | None = None) -> Iterator[None]:
+    """Waits until no other check holds the lock of this name. If it has to wait, it prints the notice."""
     folder = TARGET / "locks"
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / name.replace("/", "-"), "w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if notice:
+                print(notice, file=sys.stderr)
+            fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 

@@ -13,6 +13,7 @@ from ..cargo_tests import skipped_requirements
 from ..commands import expect
 from ..project import ROOT, TARGET
 from ..table import FULL_VARIABLES, TABLE
+from ..tools import locked
 from . import report, selection, workspace
 from .check import Check, Load, Tier
 from .execution import Result, Run, Verdict, capacities
@@ -53,7 +54,7 @@ def paragraph(name: str, text: str) -> str:
 
 
 def described(check: Check) -> str:
-    inputs = [*check.paths, *check.scans, *check.uses]
+    inputs = list(dict.fromkeys([*check.paths, *check.scans, *check.uses]))
     if check.tests:
         inputs.append("the packages of cargo test" if check.tests == workspace.default_packages() else ", ".join(check.tests))
     lines = [paragraph(check.name, check.summary), paragraph("", f"depends on: {', '.join(inputs)}")]
@@ -62,7 +63,7 @@ def described(check: Check) -> str:
 
 def parse(tier: Tier, checks: Sequence[Check]) -> argparse.Namespace:
     environment = WAIVER | (FULL_VARIABLES if tier is Tier.FULL else {})
-    epilog = ["checks:", *(paragraph(check.name, check.summary) for check in checks)]
+    epilog = ["checks:", *(paragraph(check.name, check.summary + (f" (part of {check.part_of})" if check.part_of else "")) for check in checks)]
     epilog += ["", "environment:", *(paragraph(*variable) for variable in environment.items())]
     parser = argparse.ArgumentParser(
         prog=tier.value, description=DESCRIPTIONS[tier], epilog="\n".join(epilog), formatter_class=argparse.RawDescriptionHelpFormatter
@@ -130,10 +131,9 @@ def execute(tier: Tier, tasks: Sequence[Task], skipped: Sequence[str], arguments
         report.progress(run.elapsed(), check, result, run.log(check), arguments.verbose)
 
     run = Run(tasks, logs, capacities(os.cpu_count() or 1), lambda task: inherited(tier, task.check) | variables(task, seed), on_progress)
-    # Also if SIGINT was ignored, which the checks would inherit.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    results = run.complete(arguments.fail_fast)
+    # Two runs would share their logs, and the folders of their checks.
+    with locked("runner", notice="Waiting for another run of checks in this target folder."):
+        results = run.complete(arguments.fail_fast)
     passed = [result.check for result in results if result.verdict is Verdict.PASSED]
     rest = [result.check for result in results if result.verdict is not Verdict.PASSED]
     lacking = sorted({name for check in passed for name in skipped_requirements(run.log(check).read_text(errors="replace"))})
@@ -148,7 +148,8 @@ def execute(tier: Tier, tasks: Sequence[Task], skipped: Sequence[str], arguments
     if rest:
         names = " ".join(check.name for check in rest if check.tier is tier)
         print(f"Repeat with: {'' if seed is None else f'FUNK_FIRST_SEED={seed} '}{tier.value} {names}")
-    print(f"{'FAILED' if rest else 'ok'}: {len(passed)} passed, {len(rest)} failed, {len(skipped)} skipped")
+    failed = sum(result.verdict is Verdict.FAILED for result in results)
+    print(f"{'FAILED' if rest else 'ok'}: {len(passed)} passed, {failed} failed, {len(skipped) + len(rest) - failed} skipped")
     return not rest
 
 
@@ -162,6 +163,7 @@ def main(tier: Tier) -> None:
     if arguments.list and arguments.json:
         print(github_jobs(tasks))
     elif arguments.list:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         print(*(described(task.check) for task in tasks), sep="\n")
         if skipped:
             print(f"Skipped, because no change affects them: {' '.join(skipped)}")

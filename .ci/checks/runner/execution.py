@@ -69,7 +69,7 @@ class Run:
         report: Callable[[Check, Result | None], None],
     ) -> None:
         self.tasks, self.logs, self.capacity, self.environment, self.report = tasks, logs, capacity, environment, report
-        self.began = time.monotonic()
+        self.began = 0.0
         self.waiting = list(tasks)
         self.running: dict[Check, subprocess.Popen[bytes]] = {}
         self.results: dict[str, Result] = {}
@@ -86,6 +86,7 @@ class Run:
 
     def complete(self, fail_fast: bool = False) -> list[Result]:
         """Returns the results in the order of the tasks. A KeyboardInterrupt stops all tasks, and still returns."""
+        self.began = time.monotonic()
         self.logs.mkdir(parents=True, exist_ok=True)
         # Installing waits for the network and the disk, so it overlaps with the builds.
         installer = ThreadPoolExecutor(1)
@@ -159,10 +160,11 @@ class Run:
 
     def _stop(self) -> None:
         self.is_stopping = True
-        for number, timeout in ((signal.SIGINT, GRACE_SECONDS), (signal.SIGKILL, None)):
+        # Not SIGINT, which the background commands of a shell ignore. A second Ctrl-C skips the wait.
+        for number, timeout in ((signal.SIGTERM, GRACE_SECONDS), (signal.SIGKILL, None)):
             for process in self.running.values():
                 _signal_group(process, number)
-            with suppress(queue.Empty):
+            with suppress(queue.Empty, KeyboardInterrupt):
                 while self.running:
                     self._record(self.events.get(timeout=timeout))
 

@@ -3,6 +3,7 @@
 import json
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from .check import Check
@@ -18,7 +19,9 @@ def clock(seconds: float) -> str:
 
 def say(text: str) -> None:
     """Progress goes to standard error, so that standard output can be JSON."""
-    print(text, file=sys.stderr, flush=True)
+    # After the terminal has closed, the run must still stop its checks.
+    with suppress(OSError):
+        print(text, file=sys.stderr, flush=True)
 
 
 def progress(elapsed: float, check: Check, result: Result | None, log: Path, is_verbose: bool) -> None:

@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from ..commands import expect, output, succeeds
-from . import workspace
+from . import modules, workspace
 from .check import Check
 
 
@@ -20,11 +20,17 @@ class Task:
 
 
 def changed_files(commit: str, repository: Path) -> list[str]:
-    """The files in which the working tree differs from the commit, new and deleted ones included."""
+    """The files in which the working tree differs from the commit, new and deleted ones included.
+
+    If the commit is on a branch that has moved on, this compares with the last commit that both share.
+    """
     expect(
         succeeds("git", "rev-parse", "--verify", "--end-of-options", f"{commit}^{{commit}}", cwd=repository),
-        f"{commit!r} is not a commit of this clone: name one such as HEAD or origin/main",
+        f"{commit!r} is not a commit of this clone: name one such as HEAD or origin/main, or fetch it first",
     )
+    # A shallow clone may lack the shared commit.
+    if succeeds("git", "merge-base", commit, "HEAD", cwd=repository):
+        commit = output("git", "merge-base", commit, "HEAD", cwd=repository)
     # Without --no-renames git would leave out the old path of a file that was moved.
     changed = output("git", "diff", "-z", "--name-only", "--no-renames", commit, "--", cwd=repository)
     new = output("git", "ls-files", "-z", "--others", "--exclude-standard", cwd=repository)
@@ -33,6 +39,10 @@ def changed_files(commit: str, repository: Path) -> list[str]:
 
 def claims(check: Check, file: str) -> bool:
     return any(Path(file).is_relative_to(path) for path in check.paths)
+
+
+def reads(check: Check, file: str) -> bool:
+    return claims(check, file) or any(fnmatchcase(file, pattern) for pattern in check.scans) or file in modules.loaded_by(check.command)
 
 
 def unclaimed(table: Sequence[Check], files: Iterable[str]) -> list[str]:
@@ -45,8 +55,7 @@ def affected(checks: Iterable[Check], files: Collection[str]) -> list[Task]:
     packages = workspace.affected_by(files)
     tasks = []
     for check in checks:
-        reads_one = any(claims(check, file) or any(fnmatchcase(file, pattern) for pattern in check.scans) for file in files)
-        if reads_one or packages.libraries.intersection(check.uses):
+        if any(reads(check, file) for file in files) or packages.libraries.intersection(check.uses):
             tasks.append(Task(check))
         elif tests := tuple(name for name in check.tests if name in packages.tests):
             tasks.append(Task(check, None if tests == check.tests else tests))
@@ -65,4 +74,7 @@ def with_builds(table: Sequence[Check], tasks: Iterable[Task]) -> list[Task]:
     for check in reversed(table):
         if any(check.name in task.check.after for task in chosen.values()):
             chosen.setdefault(check.name, Task(check))
+    for task in chosen.values():
+        for name in task.check.after:
+            expect(name in chosen, f"the check {task.check.name} comes after {name!r}, but the table has no such build before it")
     return [chosen[check.name] for check in table if check.name in chosen]

@@ -56,7 +56,7 @@ def relink(page: Path, folder: Path) -> tuple[str, list[Path]]:
 
 def listing(file: Path) -> str:
     if (ROOT / file).is_dir():
-        names = subprocess.check_output(["git", "ls-files", "-z", file], cwd=ROOT, text=True).split("\0")
+        names = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", file], cwd=ROOT, text=True).split("\0")
         return f"# `{file}/`\n" + "".join(f"\n#{listing(Path(name))}" for name in names if name and Path(name).suffix not in IMAGES)
     text = (ROOT / file).read_text(encoding="utf-8")
     fence = "```" + max(re.findall("`+", text), default="")

@@ -1,7 +1,7 @@
 """Checks the references to the repository's own files, and prints each one that is broken.
 
-- In Markdown, the target of a relative link must be tracked by git, and its anchor must be a heading of the target.
-- In any tracked file, a page of the manual that is named by its path from the repository's root must exist, with its anchor if it has one.
+- In Markdown, the target of a relative link must be a file that git does not ignore, and its anchor must be a heading of the target.
+- In any such file, a page of the manual that is named by its path from the repository's root must exist, with its anchor if it has one.
 - Each page of the manual is in its navigation, docs/SUMMARY.md.
 - In the internals, each rule has one definition, and all rules with one letter are on one page.
 - Each test in the table of docs/internals/guarantees.md exists.
@@ -10,7 +10,6 @@
 import functools
 import os
 import re
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from ..arguments import parser_of
+from .. import project
 from ..project import ROOT
 
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)
@@ -29,11 +29,6 @@ URL_SCHEME = re.compile(r"[a-z]+:")
 MANUAL_PAGE = re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")
 # A heading or a bold paragraph that begins with the number of a rule.
 RULE = re.compile(r"^(?:#+ |\*\*)([A-Z][0-9]+[a-z]?)\. ", re.MULTILINE)
-
-
-def tracked_files() -> list[Path]:
-    names = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")
-    return [ROOT / name for name in names if (ROOT / name).is_file()]
 
 
 def blank_out(pattern: re.Pattern[str], text: str) -> str:
@@ -94,7 +89,7 @@ def missing_tests(files: list[Path]) -> Iterator[str]:
 
 def main() -> int:
     parser_of(__doc__).parse_args()
-    files = tracked_files()
+    files = [ROOT / name for name in project.files()]
     targets = {*files, *(folder for file in files for folder in file.parents if folder.is_relative_to(ROOT))}
     problems = [*unlisted_pages(files), *ambiguous_rules(), *missing_tests(files)]
     for file in files:
@@ -103,7 +98,7 @@ def main() -> int:
             target = Path(os.path.normpath(folder / path)) if path else file
             location = f"{file.relative_to(ROOT)}:{line}: {reference}"
             if target not in targets:
-                problems.append(f"{location}: git tracks no such file")
+                problems.append(f"{location}: there is no such file, or git ignores it")
             elif anchor and target.suffix == ".md" and anchor not in anchors(target):
                 problems.append(f"{location}: the page has no such heading")
     for problem in dict.fromkeys(problems):

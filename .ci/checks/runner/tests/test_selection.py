@@ -2,6 +2,7 @@
 
 import tempfile
 import unittest
+from dataclasses import replace
 from pathlib import Path
 
 from ...commands import Failed, output
@@ -39,10 +40,12 @@ EXPECTED = {
     "cluster/src/lib.rs": APP,
     "cluster/examples/workflows.rs": f"{RUST} rust-workflows tutorial-seeds",
     "config/src/lib.rs": APP,
+    "config/rustfmt.toml": "links format clippy tests drills simulations " + APP.removeprefix(RUST),
     "core/src/lib.rs": f"{APP} {SEEDS}",
     "deploy/funk.service": "links quoted-files",
     "docs/building/steps.md": "links site",
     "docs/building/state-protocol.md": "links site protocol-headers",
+    "docs/operating/repairs.md": "links site quoted-files",
     "docs/learning/python.md": "links site python-quickstart",
     "examples/python/counters.py": "links python-lints python-types proxied-examples",
     "examples/typescript/shop.ts": "links javascript-lints",
@@ -86,6 +89,15 @@ class Selection(unittest.TestCase):
         for file in ("core/src/lib.rs", "transport-quic/src/lib.rs"):
             self.assertIn("funk-core-tests", tested_packages(file))
 
+    def test_a_module_selects_the_checks_that_import_it(self) -> None:
+        names = {task.check.name for task in selection.affected(TABLE, [".ci/checks/site/blocks.py"])}
+        self.assertLessEqual({"sdks", "packages", "newest"}, names)
+        self.assertNotIn("load", names)
+
+    def test_an_unknown_build_is_rejected(self) -> None:
+        with self.assertRaisesRegex(Failed, "no such build"):
+            selection.with_builds(TABLE, [Task(replace(GATE[0], after=("biuld",)))])
+
     def test_no_change_selects_nothing(self) -> None:
         self.assertEqual(tasks_for(), [])
 
@@ -106,12 +118,17 @@ class Selection(unittest.TestCase):
             git("init", "--quiet")
             git("add", "--all")
             git("commit", "--message=first")
+            git("switch", "--quiet", "--create", "base")
+            (folder / "unchanged").write_text("only on the base")
+            git("commit", "--all", "--message=elsewhere")
+            git("switch", "--quiet", "-")
             (folder / "committed").write_text("again")
             git("mv", "moved", "arrived")
             git("commit", "--all", "--message=second")
             (folder / "deleted").unlink()
             for file in ("edited", "néw file", "ignored"):
                 (folder / file).write_text("again")
-            self.assertEqual(selection.changed_files("HEAD~", folder), ["arrived", "committed", "deleted", "edited", "moved", "néw file"])
+            for commit in ("HEAD~", "base"):
+                self.assertEqual(selection.changed_files(commit, folder), ["arrived", "committed", "deleted", "edited", "moved", "néw file"])
             with self.assertRaisesRegex(Failed, "not a commit"):
                 selection.changed_files("nowhere", folder)
