@@ -6,7 +6,7 @@ import resource
 import shutil
 from pathlib import Path
 
-from ..commands import Failed, Variables, attempt, expect, output
+from ..commands import Failed, Variables, attempt, expect, output, run
 from ..folders import write_files
 from ..project import ROOT
 from ..site.blocks import block_beginning, blocks
@@ -25,6 +25,8 @@ def write_crate(crate: Path, dev_dependencies: str = "") -> None:
 
 def build_tests(crate: Path) -> dict[str, Path]:
     """Builds the crate's test programs, and returns them by name."""
+    # This prints the compiler's errors, which the JSON of the second command would bury.
+    run("cargo", "test", "--quiet", "--no-run", cwd=crate)
     said = output("cargo", "test", "--quiet", "--no-run", "--message-format", "json-render-diagnostics", cwd=crate)
     messages = map(json.loads, said.splitlines())
     return {each["target"]["name"]: Path(each["executable"]) for each in messages if each.get("executable") and each["profile"]["test"]}
