@@ -1,5 +1,8 @@
 //! [`KindName`]: the name of one of the kinds of `funk proxy --state`.
-#![cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+#![cfg_attr(
+    not(feature = "http"),
+    allow(dead_code, unreachable_pub, reason = "for the proxy")
+)]
 
 use std::str::FromStr;
 use std::sync::Arc;

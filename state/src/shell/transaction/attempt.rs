@@ -254,6 +254,7 @@ impl Attempt {
     }
 
     /// The result of a step was not committed, so the attempt may try the step again.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub fn unmark(&self, name: &str) {
         let mut notes = lock(&self.notes);
         notes.used.remove(name);
