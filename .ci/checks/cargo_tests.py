@@ -37,10 +37,11 @@ def ignored_tests(package: workspace.Package) -> list[Ignored]:
     return [Ignored(file, *found) for file in sources for found in IGNORED.findall((ROOT / file).read_text(encoding="utf-8"))]
 
 
-def tests_of_check(check: str, packages: Sequence[str]) -> list[str]:
-    """The names of the tests whose reason for being ignored is that this check of the gate runs them."""
+def tests_of_check(check: str, packages: Sequence[str]) -> tuple[list[str], list[str]]:
+    """The names of the ignored tests whose reason says that this check of the gate runs them, and the names of the other ignored tests."""
     tests = [test for package in workspace.packages() if package.name in packages for test in ignored_tests(package)]
-    return [test.name for test in tests if test.reason.endswith(f".ci/run {check}")]
+    names = [test.name for test in tests if test.reason.endswith(f".ci/run {check}")]
+    return names, [test.name for test in tests if test.name not in names]
 
 
 def cargo_test(arguments: Sequence[str]) -> str:
@@ -57,7 +58,7 @@ def cargo_test(arguments: Sequence[str]) -> str:
         # The runner shows only the end of the output, and cargo has gone on to other test programs.
         reports = re.findall(r"^failures:\n\n---- .*?^test result: FAILED.*?$", output, re.MULTILINE | re.DOTALL)
         print("", *reports, *re.findall(r"^test .* FAILED$", output, re.MULTILINE), sep="\n")
-    expect(cargo.returncode == 0, f"`{' '.join(command)}` exited with status {cargo.returncode}")
+    expect(cargo.returncode == 0, f"`cargo test` exited with status {cargo.returncode}")
     return output
 
 
@@ -70,14 +71,15 @@ def main() -> None:
     for_tests = sys.argv[separator + 1 :]
     if options.ignored_for:
         packages = [each.removeprefix("--package=") for each in for_cargo if each.startswith("--package=")]
-        names = tests_of_check(options.ignored_for, packages or workspace.default_packages())
+        names, others = tests_of_check(options.ignored_for, packages or workspace.default_packages())
         if packages and not names:
             print(f"no test of {', '.join(packages)} belongs to this check")
             return
         expect(names, f"no test is ignored for the check {options.ignored_for}")
         options.count = len(names)
         for_cargo.append("--tests")
-        for_tests += ["--ignored", *names]
+        # A filter also matches each longer name that contains it.
+        for_tests += ["--ignored", *names, *(f"--skip={other}" for other in others if any(name in other for name in names))]
     output = cargo_test([*for_cargo, "--", *for_tests])
 
     passed = count_passed(output)

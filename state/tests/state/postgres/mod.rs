@@ -103,8 +103,12 @@ fn connect_both(postgres: &Postgres, url: &str, variables: &str) -> (bool, Resul
     };
     let psql = run(Command::new(find("psql").unwrap()).args(["-Xwc", "", url]));
     let test = std::thread::current().name().unwrap().to_owned();
-    let store =
-        run(Command::new(std::env::current_exe().unwrap()).args(["--exact", "--nocapture", &test]));
+    let store = run(Command::new(std::env::current_exe().unwrap()).args([
+        "--exact",
+        "--include-ignored",
+        "--nocapture",
+        &test,
+    ]));
     let said = String::from_utf8_lossy(&store.stderr);
     (
         psql.status.success(),
