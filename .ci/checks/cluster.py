@@ -17,10 +17,10 @@ from .processes import TIMEOUT, Command, Process, Processes, kill
 class Node:
     """A proxy and its copy of the program, and what an operator can see of them."""
 
-    def __init__(self, name: str, cluster: Processes) -> None:
-        self.name = name
+    def __init__(self, name: str, cluster: Processes, host: str = "127.0.0.1") -> None:
+        self.name, self.host = name, host
         self.peer_port, self.port, self.probe_port, self.program_port = (cluster.port() for _ in range(4))
-        self.address = f"127.0.0.1:{self.peer_port}"
+        self.address = f"{host}:{self.peer_port}"
         # A check can mount a disk above the data directory.
         self.disk = cluster.folder / name
         self.directory = self.disk / "node"
@@ -35,7 +35,7 @@ class Node:
     def probe(self, path: str) -> str | None:
         """The body of a successful response from the port for operators."""
         with suppress(OSError, http.client.HTTPException):
-            if (response := request(self.probe_port, path, timeout=30)).status == 200:
+            if (response := request(self.probe_port, path, host=self.host, timeout=30)).status == 200:
                 return response.text
         return None
 
@@ -132,7 +132,7 @@ class Cluster(Processes):
         return {"name": node.name, "listen": node.address, "join": ",".join(seed.address for seed in self.nodes), **self.settings}
 
     def settings_of(self, node: Node) -> dict[str, Argument]:
-        return self.membership(node) | {"data-dir": node.directory, "http": f"127.0.0.1:{node.port}", "node-http": f"127.0.0.1:{node.probe_port}"}
+        return self.membership(node) | {"data-dir": node.directory, "http": f"{node.host}:{node.port}", "node-http": f"{node.host}:{node.probe_port}"}
 
     def spawn_node(self, node: Node) -> Process:
         """A subclass can start something other than a proxy."""

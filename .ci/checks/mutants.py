@@ -84,10 +84,8 @@ def read_table() -> dict[str, Row]:
     return rows
 
 
-def build(rows: Iterable[Row]) -> Programs:
-    """Builds the simulator and the test programs with the faults."""
-    # Cargo builds the programs of a package for its integration tests: `simulations` brings `sim`.
-    targets = {"simulations"} | {test[0].split("/")[1] for row in rows if (test := row.test())}
+def build(targets: Iterable[str]) -> Programs:
+    """Builds these test programs with the faults. For an integration test, Cargo also builds the programs of its package."""
     command = ["cargo", "test", "--quiet", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
     command += ["--lib" if target == "lib" else f"--test={target}" for target in sorted(targets)]
     environment = os.environ | {
@@ -216,9 +214,13 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("faults", nargs="*", metavar="FAULT", help="check only these (default: all)")
     parser.add_argument("--check-table", action="store_true", help="only check that each fault has a line; builds nothing")
+    parser.add_argument("--build-program", action="store_true", help="only build target/mutants/debug/funk, which has the faults")
     parser.add_argument("--update", action="store_true", help="write seeds that had to be searched into the table")
     parser.add_argument("--absent-from", action="append", default=[], type=Path, metavar="PROGRAM", help="must contain no fault")
     arguments = parser.parse_args()
+    if arguments.build_program:
+        build(["many_shards"])
+        return
     table = read_table()
     if arguments.check_table:
         print(f"{len(table)} deliberate faults")
@@ -226,7 +228,8 @@ def main() -> None:
     if unknown := [fault for fault in arguments.faults if fault not in table]:
         parser.error(f".ci/mutants.txt has no fault {', '.join(unknown)}")
     rows = [table[fault] for fault in arguments.faults or table]
-    programs = build(rows)
+    # `simulations` brings `sim`.
+    programs = build({"simulations"} | {test[0].split("/")[1] for row in rows if (test := row.test())})
     check_absent(arguments.absent_from, declared(SIMULATED))
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         caught = [row for row in pool.map(lambda row: check(row, programs), rows) if row]

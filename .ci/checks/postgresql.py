@@ -12,8 +12,11 @@ from .commands import Failed, expect, succeeds
 from .processes import Processes
 
 
-def start_postgresql(processes: Processes) -> str:
-    """Starts a server that ends with the other processes, and returns its URL."""
+def start_postgresql(processes: Processes, host: str = "127.0.0.1") -> str:
+    """Starts a server that ends with the other processes, and returns its URL.
+
+    It asks for no password, so choose another `host` only in a network namespace of the check.
+    """
     initdb = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
     if not initdb:
         raise Failed("PostgreSQL is missing: install the package postgresql")
@@ -25,11 +28,13 @@ def start_postgresql(processes: Processes) -> str:
         processes.folder.chmod(0o711)
     options = ["--no-sync", "--encoding=UTF8", "--username=funk", "--auth=trust"]
     expect(processes.spawn("postgresql", [programs / "initdb", "-D", data, *options], cwd=data, user=user).wait() == 0, "initdb has failed")
-    server = processes.spawn("postgresql", [programs / "postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", ""], cwd=data, user=user)
+    if host != "127.0.0.1":
+        (data / "pg_hba.conf").write_text("host all all samenet trust\n")
+    server = processes.spawn("postgresql", [programs / "postgres", "-D", data, "-h", host, "-p", port, "-k", ""], cwd=data, user=user)
     # Its workers leave its process group. On this signal it ends them at once, and frees its shared memory.
     server.kill_signal = signal.SIGQUIT
-    processes.until("PostgreSQL", lambda: succeeds(programs / "pg_isready", "-h", "127.0.0.1", "-p", port, "-U", "funk", "-d", "postgres"))
-    return f"postgresql://funk@127.0.0.1:{port}/postgres"
+    processes.until("PostgreSQL", lambda: succeeds(programs / "pg_isready", "-h", host, "-p", port, "-U", "funk", "-d", "postgres"))
+    return f"postgresql://funk@{host}:{port}/postgres"
 
 
 @contextmanager

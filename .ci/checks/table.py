@@ -469,6 +469,19 @@ FULL = [
         load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/store",), tools=("ip", "tc"), needs_root=True,
     ),
     full(
+        "partitions",
+        "three proxies and a gateway stay linearisable and available through cuts, a slow link and kills, on each store; deliberate faults show",
+        """export FUNK_FIRST_SEED=$seed
+        .ci/tool partitions.tests
+        .ci/tool partitions "$optimised"
+        .ci/tool mutants --build-program
+        faulty=$CARGO_TARGET_DIR/mutants/debug/funk
+        .ci/tool partitions "$faulty" --fault responds-before-commit --store log --only one-way-cut two-way-cut cut-from-members
+        .ci/tool partitions "$faulty" --fault receipts-ignored --store postgresql --only kill-leader""",
+        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/partitions", *PYTHON_SDK, ".ci/rustc-with-mutants"),
+        tools=("ip", "nft", "tc", "postgresql"), needs_root=True,
+    ),
+    full(
         "load",
         "on default settings, pauses and kills fail no request, an overloaded program keeps serving, and bursts spare other keys",
         '.ci/tool load "$optimised"',
