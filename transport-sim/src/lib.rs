@@ -1,8 +1,8 @@
 //! Simulates clusters of your service: their network, clocks and disks, with faults, all from one seed.
 //!
 //! [`SimCluster`] is the place to start. It runs nodes of your service on simulated hosts, and the nodes run the code that
-//! ships. You can cut their power, restart and pause them, cut the network between them and make their disks fail, or have
-//! [all of that happen at random](SimCluster::random_faults). [`History`] judges what your service answered. One seed
+//! ships. You can cut their power, restart and pause them, cut or slow down the links between them and make their disks fail, or have
+//! [faults happen at random](SimCluster::random_faults). [`History`] judges what your service answered. One seed
 //! gives one run: the same seed always gives the same [`fingerprint`](SimCluster::fingerprint) over all messages.
 //! [`Runner`](runner::Runner) tries many seeds on all cores, and explains the first that fails.
 //!
@@ -149,6 +149,7 @@ mod faults;
 mod frames;
 mod hello;
 mod history;
+mod links;
 mod network;
 mod ports;
 mod profile;

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use funk::ids::NodeId;
+use turmoil::net::UdpSocket;
 
+use crate::links::{Admission, Direction, Links, Packet};
 use crate::ports::{Hosts, Socket};
 use crate::random::Random;
 
@@ -43,6 +46,7 @@ struct State {
     loss: f64,
     chance: u64,
     hosts: Hosts,
+    links: Links,
     /// Where the node of each name listens, or did before it went.
     nodes: BTreeMap<NodeId, SocketAddr>,
     /// Counts the runs of hosts, and the certificates that ended.
@@ -69,6 +73,7 @@ impl SimNetwork {
             loss: 0.0,
             chance: seed,
             hosts: Hosts::default(),
+            links: Links::default(),
             nodes: BTreeMap::new(),
             moment: 0,
             begun: BTreeMap::new(),
@@ -186,6 +191,49 @@ impl SimNetwork {
         drawn < state.loss
     }
 
+    pub(crate) fn set_rate(&self, direction: Direction, bytes_per_second: Option<u64>) {
+        self.lock().links.set_rate(direction, bytes_per_second);
+    }
+
+    /// Sends a datagram from the running host, as fast as its link allows. Returns `false` if it was dropped.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the network's part: it is not paused with the node"
+    )]
+    pub(crate) fn send(
+        &self,
+        from: IpAddr,
+        socket: &Arc<UdpSocket>,
+        to: SocketAddr,
+        bytes: &[u8],
+    ) -> bool {
+        let (now, weak) = (now(), Arc::downgrade(socket));
+        let admission = self.lock().links.admit(now, from, weak, to, bytes);
+        match (admission, tokio::runtime::Handle::try_current()) {
+            (Admission::Unlimited, _) => socket.try_send_to(bytes, to).is_ok(),
+            (Admission::Queued(sent_at), Ok(host)) => {
+                let network = self.clone();
+                host.spawn(async move {
+                    tokio::time::sleep(sent_at - now).await;
+                    let due = network.lock().links.take_due(sent_at, (from, to.ip()));
+                    due.into_iter().for_each(Packet::send);
+                });
+                true
+            }
+            (Admission::Queued(_) | Admission::Dropped, _) => false,
+        }
+    }
+
+    /// How long a piece of a stream must wait for its link, if that has a limit.
+    pub(crate) fn reserve(&self, direction: Direction, bytes: usize) -> Option<Duration> {
+        self.lock().links.reserve(now(), direction, bytes)
+    }
+
+    /// The largest piece of a stream, if the link has a limit.
+    pub(crate) fn piece_bytes(&self, direction: Direction) -> Option<usize> {
+        self.lock().links.piece_bytes(direction)
+    }
+
     /// Whether a node at this address may bear this name.
     pub(crate) fn believes(&self, node: &NodeId, ip: IpAddr) -> bool {
         match self.lock().names {
@@ -201,7 +249,7 @@ impl SimNetwork {
 
 impl State {
     fn note(&mut self, from: SocketAddr, to: SocketAddr, len: usize, bytes: &[u8]) {
-        let now = turmoil::sim_elapsed().unwrap_or_default();
+        let now = now();
         self.messages += 1;
         let mut hash = self.fingerprint;
         for addr in [from, to] {
@@ -222,6 +270,10 @@ impl State {
         }
         self.fingerprint = hash;
     }
+}
+
+fn now() -> Duration {
+    turmoil::sim_elapsed().unwrap_or_default()
 }
 
 fn mix(hash: u64, word: u64) -> u64 {

@@ -233,9 +233,11 @@ impl Outgoing {
         let mut is_silent = true;
         while self.node.is_some() || may_stop {
             let is_open = self.node.is_some();
+            let limit = self.network.piece_bytes((self.from.ip(), self.to.ip()));
+            let room = limit.map_or(PIECE_BYTES, |limit| limit.min(PIECE_BYTES));
             let gather = async {
                 match &mut self.node {
-                    Some(node) => gather(&mut **node, &mut self.piece).await,
+                    Some(node) => gather(&mut **node, &mut self.piece, room).await,
                     None => std::future::pending().await,
                 }
             };
@@ -290,6 +292,10 @@ impl Outgoing {
         let len = self.piece.len() - HEADER_BYTES;
         self.piece[..HEADER_BYTES].copy_from_slice(&(len as u32).to_le_bytes());
         self.piece[HEADER_BYTES] = kind | if self.is_ready { READY } else { 0 };
+        let direction = (self.from.ip(), self.to.ip());
+        if let Some(delay) = self.network.reserve(direction, self.piece.len()) {
+            self.environment.sleep(delay).await;
+        }
         self.network.note(self.from, self.to, &self.piece);
         self.connection.write_all(&self.piece).await
     }
@@ -298,14 +304,17 @@ impl Outgoing {
 /// Before the bytes of a piece: its length and its kind.
 const PIECE_HEADER_BYTES: usize = HEADER_BYTES + 1;
 
-/// Waits until the node has written something, and makes up a piece of all that is there. Returns its kind.
+/// Waits until the node has written something, and makes up a piece of at most `room` bytes. Returns its kind.
 ///
 /// If it is given up, nothing was read: nothing is awaited once something was.
-async fn gather(node: &mut (dyn AsyncRead + Send + Unpin), piece: &mut Vec<u8>) -> u8 {
+async fn gather(
+    node: &mut (dyn AsyncRead + Send + Unpin),
+    piece: &mut Vec<u8>,
+    mut room: usize,
+) -> u8 {
     piece.clear();
     piece.extend_from_slice(&[0; PIECE_HEADER_BYTES]);
     piece.reserve(PIECE_BYTES);
-    let mut room = PIECE_BYTES;
     let mut read = Some(node.read_buf(&mut piece.limit(room)).await);
     loop {
         match read {

@@ -553,6 +553,21 @@ impl Simulation {
         self.sim.set_link_latency(a.as_str(), b.as_str(), latency);
     }
 
+    /// Limits the rate of the link from one node to another, in this direction only. `None` removes the limit.
+    ///
+    /// What the link cannot send yet waits in a queue, which holds 100 ms of its rate and at least 12 kB. Datagrams and QUIC's packets
+    /// are lost when that is full. Streams over [`Network::Tcp`] share the rate, and never fill the queue.
+    ///
+    /// # Panics
+    ///
+    /// If the rate is 0. [Cut](Self::cut_one_way) the link instead.
+    #[doc(alias("bandwidth", "throttle"))]
+    pub fn set_link_rate(&self, from: &NodeId, to: &NodeId, bytes_per_second: Option<u64>) {
+        assert_ne!(bytes_per_second, Some(0), "cut the link instead");
+        let [from, to] = [from, to].map(|host| self.sim.lookup(host.as_str()));
+        self.network.set_rate((from, to), bytes_per_second);
+    }
+
     /// Cuts the link from one node to another, in this direction only. Messages on their way are lost.
     pub fn cut_one_way(&mut self, from: &NodeId, to: &NodeId) {
         if from != to && self.cuts.insert((from.clone(), to.clone())) {
@@ -589,7 +604,7 @@ impl Simulation {
         }
     }
 
-    /// Restores all links.
+    /// Restores all links that are cut.
     pub fn heal_all(&mut self) {
         for (from, to) in std::mem::take(&mut self.cuts) {
             self.apply_cuts(&from, &to);

@@ -83,7 +83,7 @@ impl AsyncUdpSocket for SimUdp {
         let (to, packet) = (transmit.destination, transmit.contents);
         self.network.note_length(self.addr, to, packet.len());
         if !self.network.loses() {
-            let _ = udp.try_send_to(packet, to);
+            self.network.send(self.addr.ip(), &udp, to, packet);
         }
         Ok(())
     }

@@ -454,7 +454,7 @@ impl Transport for SimTransport {
         self.0.network.note(self.0.addr, to.addr, &datagram);
         let (from, to) = (self.0.addr, to.addr);
         let is_lost = self.0.network.loses() || !self.0.network.passes(from.ip(), to.ip());
-        if is_lost || udp.try_send_to(&datagram, to).is_err() {
+        if is_lost || !self.0.network.send(from.ip(), &udp, to, &datagram) {
             self.0.lock().counters.datagrams_dropped += 1;
         }
     }
