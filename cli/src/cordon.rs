@@ -8,6 +8,7 @@ use funk::{Cordon, CordonError, NodeId};
 use crate::arguments::{HostPort, host_port, node_name};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
+use crate::output::errln;
 
 pub(crate) const CORDON: &str = "\
 Examples:
@@ -72,7 +73,17 @@ pub(crate) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result
     };
     client.close().await;
     set.map_err(|error| Failure::error(explain(&error)))?;
-    let owned = status.and_then(Result::ok).and_then(|status| {
+    let status = status.and_then(Result::ok);
+    // A drain usually precedes a stop.
+    if let (Some(Cordon::Drained), Some(risk)) = (
+        cordon,
+        status
+            .as_ref()
+            .and_then(|status| status.quorum_risk.as_ref()),
+    ) {
+        errln!("warning: stop no voter now: {risk}");
+    }
+    let owned = status.and_then(|status| {
         let mut members = status.members.into_iter();
         let member = members.find(|member| member.node == *node)?;
         Some(member.shards)

@@ -185,7 +185,7 @@ fn table(status: &NodeStatus, others: &[Other]) -> Vec<String> {
         }
     }
     out.push(String::new());
-    out.extend(members(&status.members));
+    out.extend(members(status));
     out
 }
 
@@ -210,13 +210,13 @@ fn orders(orders: &Orders) -> Option<String> {
     (!all.is_empty()).then(|| all.join(", ") + " (`funk ctl orders`)")
 }
 
-/// A table of them.
-pub(crate) fn members(members: &[MemberStatus]) -> Vec<String> {
+/// A table of the members.
+pub(crate) fn members(status: &NodeStatus) -> Vec<String> {
     let mut out = vec![format!(
         "{:<16} {:<10} {:<10} {:<10} {:>6} {:>7}  {:<21} {:<16} remarks",
         "member", "state", "kind", "role", "worker", "shards", "address", "incarnation"
     )];
-    for member in members {
+    for member in &status.members {
         let worker = member
             .worker
             .map_or("-".to_owned(), |worker| worker.to_string());
@@ -230,21 +230,22 @@ pub(crate) fn members(members: &[MemberStatus]) -> Vec<String> {
             member.shards,
             member.addr.to_string(),
             member.boot.to_string(),
-            remarks(member)
+            remarks(member, status.role != Role::NonMember)
         );
         out.push(line.trim_end().to_owned());
     }
     out
 }
 
-/// Why a member gets no shards.
-fn remarks(member: &MemberStatus) -> String {
+/// Why a member gets no shards. A non-member has no log, and so does not know the roles of the others.
+fn remarks(member: &MemberStatus, knows_roles: bool) -> String {
     let cordon = member.cordon.map(|cordon| cordon.to_string());
     let unready = (!member.ready).then(|| "not ready".to_owned());
     let waits = member.waits_ms as f64 / 1e3;
     let waits = (member.waits_ms > 0)
         .then(|| format!("joined and left too often: no shards for {waits:.1} s"));
-    let is_outside = member.role == Role::Unknown && member.state == MemberState::Alive;
+    let is_outside =
+        knows_roles && member.role == Role::Unknown && member.state == MemberState::Alive;
     let outside = is_outside.then(|| "not a member yet; it may need `funk ctl admit`".to_owned());
     let all: Vec<String> = [cordon, unready, waits, outside]
         .into_iter()

@@ -209,7 +209,7 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         Simulator::Engines,
-        318,
+        197,
         "pings of another cluster",
         "nodes are pinged by the leader of a cluster that is not theirs, again and again",
     ),

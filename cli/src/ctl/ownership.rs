@@ -43,7 +43,7 @@ pub(super) async fn nodes(common: &CommonArgs) -> Result<Vec<String>, Failure> {
         };
         return Ok(status.members.iter().map(line).collect());
     }
-    let mut out = crate::status::members(&status.members);
+    let mut out = crate::status::members(&status);
     if let Some(tolerance) = crate::status::fault_tolerance(&status) {
         out.extend([String::new(), format!("voters: {tolerance}")]);
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::node::rpc::status;
 use crate::node::{Command, Ending, Node};
 
 /// Share of the timeout in which the node waits for others to take its shards. It then releases them without a successor, so
@@ -22,6 +23,9 @@ pub(crate) async fn shutdown(node: &Arc<Node>, timeout: Duration) -> Ending {
     let hand_over = environment.timeout(timeout.mul_f64(HAND_OVER_SHARE), &mut ended);
     if let Some(ending) = hand_over.await {
         return ending.unwrap_or(Ending::Stopped);
+    }
+    if let Some(lags) = status::lags(&node.status.load()) {
+        tracing::warn!(node = %node.instance, "the cluster may still need this node's vote, but its time to leave is up: {lags}");
     }
     let _ = node.commands.send(Command::ReleaseShards { until });
     let left = until.since(environment.now());

@@ -116,8 +116,10 @@ pub enum Input {
     },
     /// The node's store was replaced by an empty one (after [`Output::AbandonLog`]).
     StoreReplaced(StoreId),
-    /// On a non-member: the leader and the map, as a member reported them.
+    /// On a non-member: the newest cluster, leader and map that the members report (rule M25).
     Observed {
+        /// The cluster of the map. Members of protocol version 1 do not name it.
+        cluster: Option<ClusterId>,
         /// The leader, if one is known.
         leader: Option<NodeId>,
         /// The committed map.

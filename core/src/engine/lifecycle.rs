@@ -192,6 +192,7 @@ impl Engine {
         self.counters.absorb(self.bootstrap.take_counters());
         if self.log.is_none()
             && !self.abandoning
+            && !self.following.has_cluster()
             && let Some(cluster) = self
                 .bootstrap
                 .promised_to()
@@ -229,7 +230,7 @@ impl Engine {
     }
 
     /// From now on, accepts raft messages of this cluster only.
-    fn accept(&mut self, cluster: ClusterId) {
+    pub(super) fn accept(&mut self, cluster: ClusterId) {
         if self.cluster != Some(cluster) {
             if self.term_cluster.replace(cluster) != Some(cluster) {
                 // Terms restart in another cluster. If they were kept, the leader of an abandoned cluster could not lead
@@ -284,19 +285,6 @@ impl Engine {
         self.set_leader(None);
         self.membership.set_store(self.now, store);
         self.bootstrap.handle_store_replaced(self.now, store);
-    }
-
-    /// A non-member learns leader and map from a member.
-    pub(super) fn handle_observed(&mut self, leader: Option<NodeId>, map: Arc<ShardMap>) {
-        if self.config.settings.kind != MemberKind::NonMember {
-            return;
-        }
-        self.set_leader(leader);
-        if map.index() > self.committed.index() {
-            let index = map.index();
-            self.set_maps(map, None);
-            self.emit(Event::MapCommitted(index));
-        }
     }
 
     // Suspend, leave, stop.
@@ -404,7 +392,7 @@ impl Engine {
         }
     }
 
-    /// The most up-to-date voter that is live and not leaving. If `to` is given, only that node qualifies.
+    /// The most up-to-date voter that is live, and neither leaving nor lagging. If `to` is given, only that node qualifies.
     pub(super) fn successor(&self, to: Option<&NodeId>) -> Option<&RaftId> {
         let leader = self.leader_state.as_ref()?;
         let members = self.membership.members();
@@ -413,12 +401,17 @@ impl Engine {
             && members
                 .get(&self.config.instance.node)
                 .is_some_and(Member::has_lost_vote);
+        let timing = &self.config.settings.timing;
+        let lags = |id: &RaftId| {
+            leader.lags.lags(self.now, &self.raft, id, timing)
+                && !mutated(Mutant::LaggingVoterLeads)
+        };
         let stays = |id: &&RaftId| {
             let member = members.get(&id.node);
             id.node != self.config.instance.node
                 && to.is_none_or(|to| id.node == *to)
                 && member.is_none_or(|member| !member.is_leaving_or_left() && member.can_vote())
-                && (leader.answers(&id.node, self.now, &self.config.settings.timing)
+                && ((leader.answers(&id.node, self.now, timing) && !lags(id))
                     || (cannot_ping && member.is_some_and(Member::is_present)))
         };
         let progress = |id: &&RaftId| {

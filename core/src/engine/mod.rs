@@ -18,7 +18,8 @@
 //! - `leader`: lease grants, hand-overs and the raft configuration. `admin`: operators' orders.
 //! - `map`: computing ([`placement`]) and encoding ([`map_encoding`]) shard maps.
 //! - `timeout_scale`: adaptive timeouts, from `latency`, `pauses` and `idle`.
-//! - `leader_placement`: which voter should lead.
+//! - `leader_placement`: which voter should lead. `lag`: which members cannot acknowledge a write soon.
+//! - `following`: the cluster and the map of a non-member.
 //! - `successor`: stopping a cluster that a recovery has replaced.
 //! - `stall`, `quorum` and `failover`: diagnostics for operators. `invariants`: what holds after every input.
 //!
@@ -39,11 +40,13 @@ mod admin;
 pub mod bootstrap;
 mod counters;
 pub(crate) mod failover;
+mod following;
 mod idle;
 mod invariants;
 #[cfg(all(test, debug_assertions))]
 mod invariants_tests;
 pub mod io;
+pub(crate) mod lag;
 mod latency;
 mod leader;
 pub(crate) mod leader_placement;
@@ -195,6 +198,7 @@ pub struct Engine {
     unused_since: Option<Time>,
     /// The addresses to which the seed hostnames resolve.
     resolved_seeds: Vec<SocketAddr>,
+    following: following::Following,
 }
 
 impl Engine {
@@ -253,6 +257,7 @@ impl Engine {
             scaler: TimeoutScaler::new(&config.settings.timing, now),
             pauses: pauses::Pauses::default(),
             resolved_seeds: Vec::new(),
+            following: following::Following::default(),
             config,
         }
     }
@@ -401,7 +406,11 @@ impl Engine {
                 acknowledged,
                 found,
             }),
-            Input::Observed { leader, map } => self.handle_observed(leader, map),
+            Input::Observed {
+                cluster,
+                leader,
+                map,
+            } => self.handle_observed(cluster, leader, map),
             Input::Superseded { by } => self.handle_superseded(by),
             Input::ForeignCluster { node, cluster } => {
                 self.membership.report_foreign(self.now, &node, cluster);
@@ -431,6 +440,7 @@ impl Engine {
             self.membership.join(self.now, &self.seeds());
         }
         self.publish_readiness();
+        self.update_following();
         self.membership.handle_timeout(self.now);
         self.drain_membership();
         if self.replaced_until.is_some() {

@@ -25,7 +25,10 @@ impl Engine {
     pub fn quorum(&self) -> Option<Quorum> {
         let voters = self.raft.voters.last().filter(|last| !last.is_empty())?;
         let tolerance = |voters: &BTreeSet<RaftId>| {
-            let live = voters.iter().filter(|id| self.is_live(id)).count();
+            let live = voters
+                .iter()
+                .filter(|id| self.is_live(id) && !self.lags(id))
+                .count();
             live.saturating_sub(voters.len() / 2 + 1) as u32
         };
         let fault_tolerance = self.raft.voters.iter().map(tolerance).min()?;
@@ -51,14 +54,33 @@ impl Engine {
         }
         let missing = voters.iter().filter(|id| !self.is_live(id));
         let missing: Vec<&NodeId> = missing.map(|id| &id.node).collect();
+        let lagging = voters.iter().filter(|id| self.is_live(id) && self.lags(id));
+        let lagging: Vec<&NodeId> = lagging.map(|id| &id.node).collect();
+        let mut causes = Vec::new();
         if !missing.is_empty() {
-            return Some(format!(
-                "the cluster stops if another voter fails, because {} of {} are missing: {}; start them, add a node, or run \
-                 `funk ctl remove NAME` for one that is gone for good",
+            causes.push(format!(
+                "{} of {} are missing: {}; start them, add a node, or run `funk ctl remove NAME` for one that is gone for good",
                 missing.len(),
                 voters.len(),
                 list(&missing)
             ));
+        }
+        if !lagging.is_empty() {
+            causes.push(format!(
+                "{} of {} are still catching up: {}; wait for them",
+                lagging.len(),
+                voters.len(),
+                list(&lagging)
+            ));
+        }
+        if !causes.is_empty() {
+            let causes = causes.join(". Also, ");
+            let working = voters.len() - missing.len() - lagging.len();
+            let effect = match !lagging.is_empty() && working <= voters.len() / 2 {
+                true => "writes are delayed",
+                false => "the cluster stops if another voter fails",
+            };
+            return Some(format!("{effect}, because {causes}"));
         }
         let waits_for_vote = |member: &&Member| {
             let votes = voters.iter().any(|id| id.node == member.instance.node);
@@ -68,6 +90,15 @@ impl Engine {
         let waiting = self.membership.members().values().find(waits_for_vote);
         let waiting = waiting.filter(|_| has_vacancy)?;
         Some(format!("{} has no vote yet", waiting.instance.node))
+    }
+
+    /// Whether the voter cannot acknowledge a write soon (rule M24).
+    fn lags(&self, id: &RaftId) -> bool {
+        match &self.leader_state {
+            Some(_) if id.node == self.config.instance.node => false,
+            Some(leader) => !leader.lags.keeps_up(&self.raft, id),
+            None => self.is_reported_lagging(&id.node) && !mutated(Mutant::ReportedLagIgnored),
+        }
     }
 
     /// Whether the voter is running with the store that holds its vote, can write to it, and is not leaving.

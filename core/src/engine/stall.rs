@@ -176,9 +176,11 @@ impl Engine {
                 emptied: names(emptied),
             });
         }
-        let others = members
-            .values()
-            .filter(|member| member.instance.node != *me);
+        let is_member = self.config.settings.kind != MemberKind::NonMember;
+        // Non-members cannot help each other.
+        let others = members.values().filter(|member| {
+            member.instance.node != *me && (is_member || member.kind != MemberKind::NonMember)
+        });
         let others: Vec<&Member> = others.filter(|member| member.is_present()).collect();
         if others.is_empty() {
             let seeds = self.seeds();
@@ -197,9 +199,10 @@ impl Engine {
         };
         if self.membership.heard_cluster().is_some() {
             let nodes = names(&others);
-            return self
-                .unreachable()
-                .or(Some(Standstill::NotTakenIn { nodes }));
+            return self.unreachable().or(Some(match is_member {
+                true => Standstill::NotTakenIn { nodes },
+                false => Standstill::NoLeaderReported { nodes },
+            }));
         }
         let may_found = |member: &&Member| member.kind == MemberKind::Voter && member.expect > 0;
         let here: Vec<&Member> = members

@@ -9,6 +9,7 @@ mod counters;
 pub(crate) mod driver;
 pub mod extension;
 mod failed_hooks;
+pub(crate) mod follow;
 pub(crate) mod moves;
 pub(crate) mod routing;
 pub(crate) mod rpc;

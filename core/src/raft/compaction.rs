@@ -195,6 +195,10 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
         let (applied, snapshot, purged, oldest_needed, oldest_useful) = {
             let metrics = local.raft.metrics();
             let seen = metrics.borrow_watched();
+            let members = seen.replication.as_ref();
+            local
+                .deliveries
+                .retain(|id| members.is_some_and(|members| members.contains_key(id)));
             if seen.replication.is_none() {
                 applied_as_follower = seen.last_applied.map(|applied| applied.index);
             }

@@ -19,6 +19,7 @@
 //! | [`checkpoints`], [`transfer`], [`update`] | the extension's state: when it is written to its file, and how it reaches a member |
 //! | [`propose`] | appends entries on the leader |
 //! | [`network`], [`deferral`] | outgoing RPCs, and which of them wait for the next one |
+//! | [`delivery`] | the tasks that send snapshots, with or without a quorum |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
 //! | [`rollback`] | protection against a store that was restored from an older copy |
@@ -58,6 +59,7 @@ mod cleaner;
 pub(crate) mod combined_state;
 mod compaction;
 mod deferral;
+mod delivery;
 pub(crate) mod durable;
 mod events;
 mod export;
@@ -99,6 +101,7 @@ use accepted_cluster::AcceptedCluster;
 use application::{Application, Progress};
 use checkpoints::Checkpoints;
 use compaction::Receivers;
+use delivery::Deliveries;
 use network::Network;
 use reversions::Reversions;
 use rollback::RollbackGuard;
@@ -206,6 +209,7 @@ struct LocalMember {
     non_voters: NonVoters,
     awaited: deferral::Awaited,
     receivers: Receivers,
+    deliveries: Deliveries,
     reversions: Reversions,
     /// `None` without an extension.
     transfers: Option<Transfers>,
@@ -269,6 +273,7 @@ impl RaftHandle {
             non_voters: NonVoters::default(),
             awaited: deferral::Awaited::default(),
             receivers: receivers.clone(),
+            deliveries: Deliveries::default(),
             reversions: Reversions::default(),
             transfers: checkpoints.clone().map(Transfers::new),
             is_stopping: watch::Sender::new(false),
@@ -313,6 +318,7 @@ impl RaftHandle {
             non_voters: network.non_voters.clone(),
             awaited: network.awaited.clone(),
             receivers,
+            deliveries: network.deliveries.clone(),
             reversions: network.reversions.clone(),
             transfers: network.transfers.clone(),
             new_snapshot: Notify::new(),
@@ -452,6 +458,7 @@ impl RaftHandle {
             volume.set_has_checkpoint_task(false);
         }
         self.0.rollback.finish();
+        self.0.deliveries.retain(|_| false);
         // Wakes the tasks that wait between heartbeats, because they hold the stores.
         self.0.non_voters.replace(&RaftMembers::default());
         if self.0.raft.try_shutdown().await.is_err() {

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use super::accepted_cluster::AcceptedCluster;
 use super::compaction::{Receivers, Sending};
 use super::deferral::{Awaited, defer};
+use super::delivery::Deliveries;
 use super::log_store::SavedSnapshot;
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
@@ -37,8 +38,10 @@ use crate::transport::BoxFuture;
 use crate::types::ids::{LogIndex, PeerAddr, RaftId};
 use crate::types::timing::Timing;
 
-/// The lowest bandwidth at which entries and snapshots do not time out.
-const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The lowest bandwidth at which entries and snapshots do not time out (rule R8).
+const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
+/// The end of a snapshot that openraft's own attempt sends. Its response renews the leader's lease, so it must be a recent one.
+const SNAPSHOT_TAIL_BYTES: u64 = 4 << 10;
 
 /// Why a request to a raft member got no response. It may still have been executed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -79,6 +82,7 @@ pub(super) struct Network {
     pub(super) non_voters: NonVoters,
     pub(super) awaited: Awaited,
     pub(super) receivers: Receivers,
+    pub(super) deliveries: Deliveries,
     pub(super) reversions: Reversions,
     pub(super) transfers: Option<Transfers>,
     pub(super) is_stopping: watch::Sender<bool>,
@@ -113,6 +117,7 @@ impl Network {
 }
 
 /// Sends requests to one member.
+#[derive(Clone)]
 pub(super) struct Client {
     network: Network,
     target: RaftId,
@@ -211,8 +216,11 @@ impl Client {
         };
         let request = request.encode();
         let environment = Environment::current();
-        let sending =
-            Duration::from_micros(request.len() as u64 * 1_000_000 / MIN_BYTES_PER_SECOND);
+        let rate = match mutated(Mutant::SlowLinkTimesOut) {
+            true => 1 << 20,
+            false => MIN_BYTES_PER_SECOND,
+        };
+        let sending = Duration::from_micros(request.len() as u64 * 1_000_000 / rate);
         let ttl = environment.raft_timeout(ttl) + sending;
         let answer = self.network.peers.call(to, request, since, ttl);
         let mut is_stopping = self.network.is_stopping.subscribe();
@@ -334,7 +342,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
     }
 
-    /// Sends the snapshot in chunks. Must not call into this node's own raft, which would deadlock.
+    /// Sends the snapshot in chunks (rule R8). Must not call into this node's own raft, which would deadlock.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -407,7 +415,7 @@ impl Client {
         snapshot: Snapshot,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let data = snapshot.snapshot;
+        let (data, meta) = (snapshot.snapshot, snapshot.meta);
         let total = data.len();
         if total > MAX_SNAPSHOT_BYTES {
             let reason =
@@ -416,40 +424,68 @@ impl Client {
                 reason,
             )));
         }
-        let kept = SavedSnapshot {
-            meta: snapshot.meta.clone(),
-            data: data.clone(),
-        };
-        let _sending = self.send_extension(&vote, kept, option.soft_ttl()).await?;
-        // The first, empty chunk queries the offset to resume from, in case an earlier attempt was interrupted.
+        let (snapshot, ttl) = (SavedSnapshot { meta, data }, option.soft_ttl());
+        let bulk = self.clone().send_bulk(vote.clone(), snapshot.clone(), ttl);
+        let delivered = self.network.deliveries.run(&self.target, bulk).await;
+        delivered.ok_or_else(|| unreachable("the transfer was aborted"))??;
+        let _sending = self.network.receivers.begin(&self.target, snapshot.clone());
+        let newest = self.send_chunks(&vote, &snapshot, total, ttl).await?;
+        Ok(SnapshotResponse::new(newest))
+    }
+
+    /// Sends the extension's state, and all of the snapshot but its tail. The member installs nothing yet.
+    async fn send_bulk(
+        self,
+        vote: Vote,
+        snapshot: SavedSnapshot,
+        ttl: Duration,
+    ) -> Result<(), StreamingError<TypeConfig>> {
+        let _sending = self.send_extension(&vote, snapshot.clone(), ttl).await?;
+        let end = snapshot.data.len().saturating_sub(SNAPSHOT_TAIL_BYTES);
+        if end > 0 {
+            self.send_chunks(&vote, &snapshot, end, ttl).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends what the member lacks of the bytes before `end`, unless it has a newer vote. Returns its vote.
+    async fn send_chunks(
+        &self,
+        vote: &Vote,
+        SavedSnapshot { meta, data }: &SavedSnapshot,
+        end: u64,
+        ttl: Duration,
+    ) -> Result<Vote, StreamingError<TypeConfig>> {
+        let total = data.len();
+        // The first, empty chunk queries the offset to resume from.
         let (mut offset, mut bytes) = (0, Bytes::new());
         loop {
-            let end = offset + bytes.len() as u64;
+            let sent = offset + bytes.len() as u64;
             let call = Call::Snapshot(SnapshotChunk {
                 vote: vote.clone(),
-                meta: snapshot.meta.clone(),
+                meta: meta.clone(),
                 offset,
                 total,
                 bytes,
             });
-            let ttl = option.soft_ttl();
             let reply = self.call(call, RPCTypes::InstallSnapshot, ttl).await?;
             let Reply::Snapshot { vote: newest, held } = reply else {
                 return Err(unexpected_reply().into());
             };
-            if newest != vote || held == total {
-                return Ok(SnapshotResponse::new(newest));
+            if newest != *vote || (end..=total).contains(&held) {
+                return Ok(newest);
             }
             // Each chunk must make progress, or this loop would never end.
-            if held < end || held > total {
+            if held < sent || held > total {
                 return Err(unexpected_reply().into());
             }
             offset = held;
             let read = data.read(offset).await;
             bytes = read.map_err(|error| {
-                let signature = Some(snapshot.meta.signature());
+                let signature = Some(meta.signature());
                 StorageError::read_snapshot(signature, TypeConfig::err_from_error(&error))
             })?;
+            bytes.truncate((end - offset) as usize);
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::types::ids::RaftId;
 pub(super) struct Reversions(Arc<Mutex<BTreeMap<RaftId, Weak<AtomicU64>>>>);
 
 /// How often one member may have lost entries. An acknowledgement counts only if this did not change while it was in flight.
+#[derive(Clone)]
 pub(super) struct ReversionCount(Arc<AtomicU64>);
 
 impl Reversions {

@@ -1,6 +1,7 @@
 //! Health checks for orchestrators, load balancers and rolling restarts.
 
 use super::status::{MemberStatus, NodeStatus};
+use crate::types::conditions::CATCHING_UP;
 pub use crate::types::conditions::{Condition, Effect};
 use crate::types::cordons::Cordon;
 use crate::types::events::{MemberState, NodeState, Role};
@@ -27,7 +28,7 @@ pub struct Health {
 
 impl NodeStatus {
     /// Checks that the node can serve or forward calls. It stays ready during a hand-over, since the other shards are still
-    /// served. It is not ready while it is [unhealthy](Self::unhealthy).
+    /// served. It is not ready while it is [unhealthy](Self::unhealthy). A non-member also needs an owner of shards that is ready.
     ///
     /// # Errors
     ///
@@ -69,7 +70,13 @@ impl NodeStatus {
         }
         for member in &self.members {
             if let Some(why) = unsettled(member) {
-                return Err(format!("{} {why}", member.node));
+                let lags = self.conditions.iter().find(|it| it.name == CATCHING_UP);
+                let cause = lags.map(|lags| format!("; {}", lags.reason));
+                return Err(format!(
+                    "{} {why}{}",
+                    member.node,
+                    cause.unwrap_or_default()
+                ));
             }
         }
         if let Some(risk) = &self.quorum_risk {

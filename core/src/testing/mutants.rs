@@ -388,6 +388,30 @@ declare_mutants! {
     VotersEntriesHeld = "voters-entries-held",
     /// Zeros are written beyond the size at which a segment is sealed (rule 11 of the store).
     SealedSegmentPadded = "sealed-segment-padded",
+    /// The transfer of a snapshot or of the entities is cancelled whenever its leader lacks a quorum (rule R8).
+    TransferEndsWithQuorum = "transfer-ends-with-quorum",
+    /// Large requests of raft time out on links below 1 MiB/s (rule R8).
+    SlowLinkTimesOut = "slow-link-times-out",
+    /// A large message that has begun holds up all small ones (rule R9).
+    LargeMessageBlocksSmall = "large-message-blocks-small",
+    /// A connection fills the queue of a slow link (rule R9).
+    BulkFillsQueue = "bulk-fills-queue",
+    /// Other nodes count a voter that the leader reports as lagging towards the fault tolerance (rule M24).
+    ReportedLagIgnored = "reported-lag-ignored",
+    /// A voter is dismissed although the quorum then needs one that lags (rule M24).
+    DismissedBesideLag = "dismissed-beside-lag",
+    /// Leadership is transferred to a voter that lags (rule M24).
+    LaggingVoterLeads = "lagging-voter-leads",
+    /// A member that lags gains shards (rule M24).
+    LaggingMemberGainsShards = "lagging-member-gains-shards",
+    /// A non-member polls only one member (rule M25).
+    GatewayFollowsOne = "gateway-follows-one",
+    /// A non-member keeps the map of an earlier cluster if its index is higher (rule M25).
+    GatewayKeepsOldMap = "gateway-keeps-old-map",
+    /// A non-member is ready although the shards of a dead owner do not move (rule M25).
+    GatewayReadyBesideStall = "gateway-ready-beside-stall",
+    /// A non-member accepts the nodes of other clusters while its own has a leader (rule M25).
+    GatewayMixesClusters = "gateway-mixes-clusters",
 }
 
 /// Whether the engines assert their invariants: in builds with debug assertions.

@@ -20,6 +20,8 @@ const REFUSED_QUEUE: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub struct ClusterGate {
     cluster: Arc<Mutex<Option<ClusterId>>>,
+    /// On a non-member, the cluster to whose nodes it keeps (rule M25). It is checked, but not sent.
+    followed: Arc<Mutex<Option<ClusterId>>>,
     rank: Arc<AtomicU64>,
     refused: Option<mpsc::Sender<Rival>>,
 }
@@ -45,9 +47,8 @@ impl ClusterGate {
     pub(crate) fn new() -> (Self, mpsc::Receiver<Rival>) {
         let (refused, receiver) = mpsc::channel(REFUSED_QUEUE);
         let gate = Self {
-            cluster: Arc::default(),
-            rank: Arc::default(),
             refused: Some(refused),
+            ..Self::default()
         };
         (gate, receiver)
     }
@@ -59,6 +60,10 @@ impl ClusterGate {
 
     pub(crate) fn set_cluster(&self, cluster: Option<ClusterId>) {
         *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+    }
+
+    pub(crate) fn set_followed(&self, cluster: Option<ClusterId>) {
+        *self.followed.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
 
     /// A number to send with the cluster id, for the peer's [`check_ranked`](Self::check_ranked).
@@ -91,7 +96,12 @@ impl ClusterGate {
         theirs: Option<ClusterId>,
         rank: u64,
     ) -> Result<(), ForeignCluster> {
-        let (Some(ours), Some(theirs)) = (self.cluster(), theirs) else {
+        let Some(theirs) = theirs else {
+            return Ok(());
+        };
+        let followed = *self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let followed = followed.filter(|followed| !theirs.replaces(*followed));
+        let Some(ours) = self.cluster().or(followed) else {
             return Ok(());
         };
         if ours == theirs || mutated(Mutant::NamesBeforeClusters) {

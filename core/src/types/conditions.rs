@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The name of the condition that shows the progress of the members that lag (rule M24).
+pub(crate) const CATCHING_UP: &str = "catching-up";
+
 /// Something that keeps a node from a part of its work, or that an operator should fix.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -46,7 +49,8 @@ impl Effect {
     pub(crate) fn tag(self) -> Option<&'static str> {
         match self {
             Self::Warning | Self::Unsettled => None,
-            Self::NoShards | Self::NotReady => Some("no-shards"),
+            Self::NoShards => Some("no-shards"),
+            Self::NotReady => Some("not-ready"),
             Self::NoVote => Some("no-vote"),
         }
     }

@@ -64,6 +64,11 @@ pub enum Standstill {
         /// The voters that do not respond.
         gone: Vec<NodeId>,
     },
+    /// This node is a non-member, and no member reports a leader and a shard map to it.
+    NoLeaderReported {
+        /// The members that gossip sees.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl fmt::Display for Standstill {
@@ -127,6 +132,12 @@ impl fmt::Display for Standstill {
                 "no leader is elected without {}; start them with the data that they had. After nodes were stopped one at a \
                  time, the cluster needs the one that was stopped last",
                 list(gone)
+            ),
+            Self::NoLeaderReported { nodes } => write!(
+                f,
+                "the members report no leader or no shard map; look at the status of {}. This node continues by itself once \
+                 they serve",
+                list(nodes)
             ),
             Self::NoLeader { voters } => write!(
                 f,

@@ -24,6 +24,8 @@ pub(crate) const PREPARES_TAG: &str = "funk.prepares";
 pub(crate) const CONDITION_TAG: &str = "funk.condition";
 /// Name of the tag of a node whose hooks stall a rollout (rule M22).
 pub(crate) const HOOKS_TAG: &str = "funk.hooks";
+/// Name of the tag in which a leader names the members that lag (rule M24).
+pub(crate) const LAG_TAG: &str = "funk.lagging";
 
 /// Why a tag was rejected. The node's tags are unchanged then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -29,6 +29,8 @@ pub mod since {
     pub const DURATIONS_IN_DATAGRAMS: u8 = 2;
     /// Calls have ids.
     pub const EXACT_CALLS: u8 = 2;
+    /// Nodes respond to queries for the shard map, and name its cluster.
+    pub const MAP_QUERIES: u8 = 2;
     /// Leaders accept orders.
     pub const ORDERS: u8 = 2;
     /// The log has entries for orders, and for the first epoch after a recovery.

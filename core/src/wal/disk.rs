@@ -118,6 +118,13 @@ impl Files for Disk {
             total: found.f_blocks.saturating_mul(found.f_frsize),
         })
     }
+
+    #[cfg(target_os = "linux")]
+    fn pins_extents(&self) -> bool {
+        const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
+        // The type of the field depends on the platform, and the number fits 32 bits.
+        rustix::fs::statfs(&self.dir).is_ok_and(|found| found.f_type as u32 == BTRFS_SUPER_MAGIC)
+    }
 }
 
 /// The operating system releases the lock when the file is closed, however the process exits.

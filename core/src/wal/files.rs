@@ -50,6 +50,11 @@ pub trait Files: Send + Sync + Debug + 'static {
     fn space(&self) -> Option<Space> {
         None
     }
+
+    /// Whether a block that a file frees or overwrites may stay in use until all of its extent is unused, as on btrfs (rule D15).
+    fn pins_extents(&self) -> bool {
+        false
+    }
 }
 
 /// The size of a file system, in bytes.

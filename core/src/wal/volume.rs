@@ -170,6 +170,11 @@ impl Volume {
         space
     }
 
+    /// See [`Files::pins_extents`]. Blocks.
+    pub fn pins_extents(&self) -> bool {
+        self.0.files.pins_extents()
+    }
+
     /// The latest result of [`space`](Self::space). Does not block.
     pub fn known_space(&self) -> Option<Space> {
         *self

@@ -42,7 +42,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} stops if one more voter fails"
-          description: "Stop no node now. `funk ctl nodes` shows which are missing: restart them, or add new ones. After scaling down to one or two nodes on purpose, silence this for a day."
+          description: "Stop no node now. `funk status` shows which are missing or still catching up. Restart the missing ones, or add new ones. After scaling down to one or two nodes on purpose, silence this for a day."
       - alert: FunkNodeNotReady
         expr: funk_ready == 0
         for: 1m

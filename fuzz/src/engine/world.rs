@@ -213,7 +213,14 @@ impl World {
                     return;
                 };
                 let leader = leader.map(hostile::name);
-                self.input(self.at(*at), Input::Observed { leader, map });
+                // The maps that are not real are those of another cluster.
+                let cluster = Some(funk::ids::ClusterId(u128::from(*real)));
+                let observed = Input::Observed {
+                    cluster,
+                    leader,
+                    map,
+                };
+                self.input(self.at(*at), observed);
             }
             Step::Superseded { at, by } => {
                 let at = self.at(*at);

@@ -19,9 +19,11 @@ mod different_timings;
 mod drain_under_load;
 mod far_apart;
 mod flapping_link;
+mod gateways;
 mod halves_apart;
 mod hot_shards;
 mod join_and_leave_at_once;
+mod lagging_voter;
 mod leader_lost_in_hand_over;
 mod leader_with_one_follower;
 mod many_nodes;
@@ -118,6 +120,14 @@ pub const ALL: &[Scenario] = &[
     non_voters::SCENARIO,
     many_nodes::THIRTY,
     many_nodes::BUSY_START,
+    lagging_voter::LEADER_LOST,
+    lagging_voter::FOLLOWER_STOPS,
+    lagging_voter::QUORUM_LOST,
+    lagging_voter::HEARTBEATS,
+    lagging_voter::GATEWAY,
+    gateways::MEMBERS_FAIL,
+    gateways::CANNOT_SERVE,
+    gateways::OLD_MACHINES,
 ];
 
 /// Those that take minutes, and are played on request.

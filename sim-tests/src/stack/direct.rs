@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, LogIndex, ShardId, Term};
+use funk::ids::{Epoch, LogIndex, NodeId, ShardId, Term};
 use funk::store::sim_disk::SimDisk;
 use funk::{Cluster, Role};
 use funk_sim::Disk;
@@ -139,9 +139,23 @@ impl World {
         F: Future<Output = T> + Send + 'static,
         T: Send + 'static,
     {
+        self.ask_host(&self.names[at].clone(), patience, task)
+    }
+
+    /// The same for any node, also one that has no place.
+    pub(super) fn ask_host<F, T>(
+        &mut self,
+        name: &NodeId,
+        patience: Duration,
+        task: impl FnOnce(Cluster) -> F,
+    ) -> Result<Option<T>, Failure>
+    where
+        F: Future<Output = T> + Send + 'static,
+        T: Send + 'static,
+    {
         let answer = Arc::new(Mutex::new(None));
         let slot = answer.clone();
-        self.sim.spawn(&self.names[at], |cluster| {
+        self.sim.spawn(name, |cluster| {
             let task = task(cluster);
             async move {
                 let answer = task.await;

@@ -104,6 +104,7 @@ impl Faults {
         for name in names {
             sim.simulation().resume(name);
             sim.simulation().end_certificate(name, false);
+            limit_links_to(sim, name, None);
         }
     }
 
@@ -142,6 +143,17 @@ impl Faults {
             record.tally.add(name);
         }
         true
+    }
+}
+
+/// Sets the rate of the links from all nodes to this one.
+pub(super) fn limit_links_to(sim: &mut SimCluster, to: &NodeId, bytes_per_second: Option<u64>) {
+    let names: Vec<NodeId> = sim.names().cloned().collect();
+    // Looking up a host that has not been added would give it an address.
+    if names.contains(to) {
+        for from in &names {
+            sim.simulation().set_link_rate(from, to, bytes_per_second);
+        }
     }
 }
 
@@ -237,6 +249,7 @@ fn name_of(fault: Fault) -> &'static str {
         Fault::Cut { .. } => "cuts",
         Fault::Loss { .. } => "times of loss",
         Fault::Slow { .. } => "times of slowness",
+        Fault::SlowLink { .. } => "slow links",
         Fault::StepDown => "leaders asked to hand on",
         Fault::CertificateEnds { .. } => "certificates that ended",
         Fault::Leave { .. } => "nodes that left",
@@ -320,6 +333,11 @@ impl Hand<'_> {
                 });
                 true
             }
+            Fault::SlowLink {
+                target,
+                bytes_per_second,
+                span,
+            } => self.slow_link(target, bytes_per_second, span),
             Fault::StepDown => {
                 let leader = self.place(Target::Leader);
                 let handle = leader.and_then(|at| self.sim.handle(&self.names[at]));
@@ -439,6 +457,21 @@ impl Hand<'_> {
             if let Some(environment) = asleep.filter(|_| !shared.is_calm()) {
                 environment.slept(slept);
                 environment.resume();
+            }
+        });
+        true
+    }
+
+    fn slow_link(&mut self, target: Target, bytes_per_second: u64, span: Duration) -> bool {
+        let Some(at) = self.place(target) else {
+            return false;
+        };
+        let (name, shared) = (self.names[at].clone(), self.shared.clone());
+        limit_links_to(self.sim, &name, Some(bytes_per_second));
+        self.sim.at(self.sim.elapsed() + span, move |sim| {
+            // After the faults, a limit would be that of an operation.
+            if !shared.is_calm() {
+                limit_links_to(sim, &name, None);
             }
         });
         true

@@ -1,11 +1,13 @@
 //! The whole stack under simulation: the nodes that ship, on the simulated network, with a load and faults.
 
 pub mod carts;
+pub mod catching_up;
 pub mod determinism;
 mod direct;
 mod disk_faults;
 pub mod entities;
 mod faults;
+pub(crate) mod gateways;
 mod machine_faults;
 pub mod operations;
 mod over_http;

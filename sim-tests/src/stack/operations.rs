@@ -7,6 +7,7 @@ use funk::runtime::Environment;
 use funk_sim::Random;
 use serde::{Deserialize, Serialize};
 
+use super::catching_up::Meanwhile;
 use super::plan::{NodePlan, Plan};
 use super::record::Shared;
 use super::world::{Failure, World, lock};
@@ -49,6 +50,18 @@ pub enum Operation {
         node: usize,
         /// The other.
         other: usize,
+    },
+    /// A voter misses many writes, and catches up over a slow link while the cluster needs it.
+    CatchUp {
+        /// The voter.
+        node: usize,
+        /// What happens to the others.
+        meanwhile: Meanwhile,
+    },
+    /// A member is cut off from the other members, but not from the gateways.
+    CutOff {
+        /// Which.
+        node: usize,
     },
 }
 
@@ -144,6 +157,14 @@ impl World {
             (Operation::CutLink { node, other }, _) if self.there().len() >= 3 => {
                 self.cut_link(node, other)?;
                 "links between followers cut"
+            }
+            (Operation::CatchUp { node, meanwhile }, _) if tolerates_loss => {
+                self.catch_up_from_log(node, meanwhile)?;
+                "voters that caught up over a slow link"
+            }
+            (Operation::CutOff { node }, _) if tolerates_loss => {
+                self.cut_off_from_members(take(&mut capable, node))?;
+                "members that only a gateway reached"
             }
             _ => return Ok(()),
         };
@@ -254,7 +275,7 @@ impl World {
     }
 
     /// Waits until the node reports the cluster settled anew.
-    pub(super) fn await_settled(&mut self, at: usize) -> Result<(), Failure> {
+    pub(crate) fn await_settled(&mut self, at: usize) -> Result<(), Failure> {
         let since = self.sim.elapsed();
         let what = format!("{} reports the cluster settled", self.names[at]);
         self.await_rule("M17", &what, |world| {
@@ -269,21 +290,17 @@ impl World {
         rule: &'static str,
         lost: usize,
     ) -> Result<(), Failure> {
-        let name = self.names[lost].clone();
-        self.await_rule(
-            rule,
-            &format!("all shards are served without {name}"),
-            |world| {
-                let map = world.map();
-                map.member(&name).is_none()
-                    && world
-                        .there()
-                        .into_iter()
-                        .map(|at| world.serves(at))
-                        .sum::<usize>()
-                        == map.shards() as usize
-            },
-        )
+        let what = format!("all shards are served without {}", self.names[lost]);
+        self.await_rule(rule, &what, |world| world.is_served_without(&[lost]))?;
+        self.expect_gateways_follow()
+    }
+
+    /// Whether the newest map has none of these nodes, and all its shards are served.
+    pub(crate) fn is_served_without(&self, lost: &[usize]) -> bool {
+        let map = self.map();
+        let others = (0..self.names.len()).filter(|at| !lost.contains(at));
+        lost.iter().all(|&at| map.member(&self.names[at]).is_none())
+            && others.map(|at| self.serves(at)).sum::<usize>() == map.shards() as usize
     }
 
     /// Steps until the condition holds. If it does not within the bound of I8, `rule` is broken.

@@ -274,6 +274,15 @@ pub enum Fault {
         /// For how long.
         span: Duration,
     },
+    /// The links to a node have a limited rate.
+    SlowLink {
+        /// Who.
+        target: Target,
+        /// The rate of each link.
+        bytes_per_second: u64,
+        /// For how long.
+        span: Duration,
+    },
     /// The leader is asked to hand on.
     StepDown,
     /// A node's certificate ends, and is renewed after a while.
@@ -337,6 +346,7 @@ impl Fault {
                 | Self::Cut { .. }
                 | Self::Loss { .. }
                 | Self::Slow { .. }
+                | Self::SlowLink { .. }
                 | Self::SlowDisk { .. }
                 | Self::SyncHangs { .. }
                 | Self::CertificateEnds { .. }
@@ -366,6 +376,7 @@ impl Fault {
             | Self::Cut { span, .. }
             | Self::Loss { span, .. }
             | Self::Slow { span, .. }
+            | Self::SlowLink { span, .. }
             | Self::SlowDisk { span, .. }
             | Self::SyncHangs { span, .. }
             | Self::StoreDown { span }
@@ -498,6 +509,12 @@ pub struct Plan {
     /// The number of zones, to which the nodes are assigned in turn; 0 if they have none.
     #[serde(default)]
     pub zones: usize,
+    /// The number of non-members that take requests.
+    #[serde(default)]
+    pub gateways: usize,
+    /// Whether one node stays down after the faults, until the others serve without it.
+    #[serde(default)]
+    pub recovers_with_majority: bool,
     /// The faults, by time.
     pub strikes: Vec<Strike>,
     /// When all faults end.
@@ -547,6 +564,8 @@ impl Plan {
             planned_moves: None,
             entities: None,
             zones: 0,
+            gateways: 0,
+            recovers_with_majority: false,
             strikes: Vec::new(),
             calm_at: Duration::ZERO,
             operations: Vec::new(),

@@ -6,6 +6,7 @@ use funk::timing::Timing;
 use funk_sim::{Disk, Random};
 
 use super::carts::Carts;
+use super::catching_up::Meanwhile;
 use super::operations::Operation;
 use super::plan::{
     Cut, Fault, Load, Manners, Moment, NodePlan, Plan, SHORTEST, Strike, Target, Transport,
@@ -63,6 +64,8 @@ impl Plan {
             planned_moves: None,
             entities: None,
             zones: 0,
+            gateways: 0,
+            recovers_with_majority: false,
             measures_load: Random::new(seed ^ 0x6c6f_6164).chance(0.1),
             strikes: Vec::new(),
             calm_at: random.span(ms(42_000), ms(48_000)),
@@ -77,13 +80,16 @@ impl Plan {
         plan.strikes.extend(departure(&plan));
         plan.strikes.extend(certificates_end(&plan));
         plan.strikes.extend(restarts_and_cut_links(&plan));
+        plan.strikes.extend(slow_links(&plan));
         plan.strikes.sort_by_key(|strike| strike.at);
         // A stream of its own: what the others draw stays what it was.
         let random = &mut Random::new(seed ^ 0x0057_a7e0);
         plan.manners.slow_state = random.pick(&[0.0, 0.0, 0.02]);
         plan.manners.longest_state = random.pick(&[plan.timing.lease / 2, ms(1_500)]);
         plan.load.carts = random.pick(&[Carts::None, Carts::Own, Carts::Open]);
-        let operations = operations(seed);
+        add_gateways_and_majority(&mut plan);
+        let mut operations = operations(seed);
+        operations.extend(lag_or_isolation(&plan));
         plan.set_operations(operations);
         plan
     }
@@ -280,6 +286,43 @@ pub(super) fn restarts_and_cut_links(plan: &Plan) -> Vec<Strike> {
         },
     });
     strikes.collect()
+}
+
+/// In one of four runs some links are slow for a while, down to less than the load needs. Drawn apart.
+pub(super) fn slow_links(plan: &Plan) -> Vec<Strike> {
+    let random = &mut Random::new(plan.seed ^ 0x510e_114c);
+    if !random.chance(0.25) {
+        return Vec::new();
+    }
+    let strikes = (0..random.between(1, 4)).map(|_| Strike {
+        at: random.span(ms(0), plan.calm_at),
+        moment: Moment::Now,
+        fault: Fault::SlowLink {
+            target: target(plan.nodes.len(), random),
+            bytes_per_second: random.pick(&[5_000, 20_000, 100_000]),
+            span: random.span(ms(500), ms(8_000)),
+        },
+    });
+    strikes.collect()
+}
+
+/// One of four runs has a gateway, and one of three recovers with a majority first. Drawn apart.
+pub(super) fn add_gateways_and_majority(plan: &mut Plan) {
+    let random = &mut Random::new(plan.seed ^ 0x6a7e_3a15);
+    plan.gateways = usize::from(random.chance(0.25));
+    plan.recovers_with_majority = random.chance(0.33);
+}
+
+/// A voter falls behind in one of eight runs. A member is cut off from the other members in half of the runs with a gateway. Drawn apart.
+fn lag_or_isolation(plan: &Plan) -> Vec<Operation> {
+    let random = &mut Random::new(plan.seed ^ 0x1a66_1e55);
+    let node = random.below(12) as usize;
+    let meanwhile = random.pick(&Meanwhile::ALL);
+    let lag = random
+        .chance(0.125)
+        .then_some(Operation::CatchUp { node, meanwhile });
+    let isolation = (plan.gateways > 0 && random.chance(0.5)).then_some(Operation::CutOff { node });
+    lag.into_iter().chain(isolation).collect()
 }
 
 /// In one of three runs an operator changes the cluster after the faults. Drawn apart.

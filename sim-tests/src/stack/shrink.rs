@@ -203,6 +203,7 @@ impl Shrink<'_> {
             }
         }
         self.try_with("no clients", |plan| plan.load.clients = 0);
+        self.try_with("no gateways", |plan| plan.gateways = 0);
         self.try_with("no carts", |plan| plan.load.carts = Carts::None);
         self.try_with("few keys", |plan| plan.load.keys = 1);
         self.try_with("a service that behaves", |plan| {
@@ -293,6 +294,7 @@ fn renumber(fault: &mut Fault, gone: usize, count: usize) {
         | Fault::SetBack { target, .. }
         | Fault::Pause { target, .. }
         | Fault::Sleep { target, .. }
+        | Fault::SlowLink { target, .. }
         | Fault::CertificateEnds { target, .. }
         | Fault::Leave { target, .. }
         | Fault::Restart { target, .. }
@@ -363,6 +365,7 @@ fn halve(fault: &mut Fault) {
         | Fault::Cut { span, .. }
         | Fault::Loss { span, .. }
         | Fault::Slow { span, .. }
+        | Fault::SlowLink { span, .. }
         | Fault::Hold { span, .. } => *span /= 2,
         Fault::Tags { times, .. } => *times = (*times / 2).max(1),
         Fault::StepDown => {}

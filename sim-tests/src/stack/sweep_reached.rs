@@ -47,6 +47,11 @@ pub const OFTEN: &[&str] = &[
     "nodes removed",
     "old machines back after a recovery",
     "links between followers cut",
+    "slow links",
+    "recoveries with a majority",
+    "lagging voters that were needed",
+    "members that only a gateway reached",
+    "failovers that a gateway followed",
 ];
 
 /// What takes [`PLENTY`] seeds.
@@ -107,6 +112,11 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills with a node that is cut off from the store",
     "drills with a clock that is ahead",
     "drills in which receipts expire",
+    "drills with a voter that is behind",
+    "drills with a restore into a new cluster",
+    "drills with a node that missed the end of a restore",
+    "slow links",
+    "recoveries with a majority",
     "settled clusters with entities that lost a node",
     "disks that hung",
     "zones lost",

@@ -12,6 +12,8 @@ const OVER_QUIC: &[&str] = &[
     "clock-skew-at-the-bound",
     "start-of-five",
     "minority-restart",
+    "lagging-voter-and-leader-lost",
+    "gateway-through-recovery",
 ];
 
 fn play(scenario: &Scenario, transport: Transport) -> Result<(), String> {
@@ -48,6 +50,13 @@ fn some_hold_over_quic() {
     let named: Vec<_> = named.collect();
     assert_eq!(named.len(), OVER_QUIC.len(), "a scenario was renamed");
     play_all(named.into_iter(), Transport::Quic);
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn r9_bulk_data_does_not_starve_heartbeats() {
+    let scenario = scenarios::find("heartbeats-beside-bulk").unwrap();
+    play(scenario, Transport::Quic).unwrap();
 }
 
 /// In these seeds a client has a spare connection to a node that has left, and would use it after the restart.

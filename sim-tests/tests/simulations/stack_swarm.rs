@@ -2,7 +2,7 @@
 //! `sim run` runs any number of them.
 
 use funk_sim_tests::stack::determinism::Fingerprint;
-use funk_sim_tests::stack::entities::Store;
+use funk_sim_tests::stack::entities::{Drill, Store};
 use funk_sim_tests::stack::plan::Transport;
 use funk_sim_tests::stack::{self, Plan};
 
@@ -89,6 +89,39 @@ fn i14_requests_behind_the_proxy_outlast_short_pauses() {
     let tally = stack::run(&plan).unwrap().tally;
     let outlasted = tally.count("proxied requests that outlasted a lease");
     assert!(outlasted > 0, "{tally}");
+}
+
+fn drill(drill: Drill, seed: u64, situation: &str) {
+    let tally = stack::run(&Plan::with_entities(seed, Some(drill)))
+        .unwrap()
+        .tally;
+    assert!(tally.count(situation) > 0, "{tally}");
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn i19_a_voter_receives_the_entities_while_the_majority_needs_it() {
+    drill(Drill::VoterBehind, 3, "lagging voters that were needed");
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn i18_a_gateway_serves_after_a_restore_into_a_new_cluster() {
+    drill(
+        Drill::ClusterRestored,
+        3,
+        "drills with a restore into a new cluster",
+    );
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn o9_a_node_rejects_no_request_for_a_restore_that_has_ended() {
+    drill(
+        Drill::RestoreMissed,
+        3,
+        "drills with a node that missed the end of a restore",
+    );
 }
 
 /// After the faults both keys have timers queued for longer than a nested call waits.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::mutants::{Mutant, mutated};
 use quinn::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use crate::connection::congestion::Congestion;
@@ -106,8 +107,8 @@ impl QuicConfig {
             .stream_receive_window(STREAM_WINDOW_BYTES.into())
             .receive_window(CONNECTION_WINDOW_BYTES.into())
             .send_window(SEND_WINDOW_BYTES)
-            // One message after the other is sooner done than all at once. Large ones come last: see `sending`.
-            .send_fairness(false)
+            // Rule R9: otherwise quinn finishes a large message before it looks at priorities again. `sending` orders the messages.
+            .send_fairness(!mutated(Mutant::LargeMessageBlocksSmall))
             .congestion_controller_factory(Arc::<Congestion>::default())
             .initial_rtt(self.initial_rtt)
             .initial_mtu(self.initial_mtu.max(1_200))

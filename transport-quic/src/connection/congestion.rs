@@ -1,8 +1,10 @@
-//! Quinn's congestion control, with three changes.
+//! Quinn's congestion control, with four changes.
 //!
 //! **The window is no larger than the path needs.** Cubic grows until packets are lost, but quinn queues what it receives without
 //! a bound, so a fast path loses none. Megabytes would wait in that queue, ahead of heartbeats and small calls, and would have left
 //! the processor's cache by the time they are decrypted.
+//!
+//! **A slow link keeps only a short queue:** see [`queueing`](super::queueing).
 //!
 //! **A full window does not hold back acknowledgements.** Quinn puts them into its next packet of data, so while data waits for
 //! the window it sends none. When both ends are in that state, each waits for the other until a probe timeout. That inflates the
@@ -18,9 +20,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use funk::mutants::{Mutant, mutated};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn::{Connection, VarInt};
 use quinn_proto::RttEstimator;
+
+use super::queueing::QueueLimit;
 
 /// The window may always grow to this size, which keeps both ends of a short path busy.
 const SHORT_PATH_WINDOW_BYTES: u64 = 320 << 10;
@@ -44,6 +49,7 @@ impl ControllerFactory for Congestion {
         Box::new(Control {
             inner: self.0.clone().build(now, current_mtu),
             max_window: SHORT_PATH_WINDOW_BYTES,
+            queue_limit: QueueLimit::new(now),
             mtu: current_mtu.into(),
             in_flight: 0,
             has_just_sent: AtomicBool::new(false),
@@ -71,6 +77,7 @@ pub(crate) fn close(connection: &Connection, code: u32, reason: &[u8]) {
 struct Control {
     inner: Box<dyn Controller>,
     max_window: u64,
+    queue_limit: QueueLimit,
     mtu: u64,
     /// Exact after an acknowledgement. Until the next, it includes packets without data, and lacks probes of the packet size.
     in_flight: u64,
@@ -90,6 +97,7 @@ impl Control {
 impl Controller for Control {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.in_flight += bytes;
+        self.queue_limit.on_sent(self.in_flight);
         *self.has_just_sent.get_mut() = true;
         self.inner.on_sent(now, bytes, last_packet_number);
     }
@@ -102,7 +110,10 @@ impl Controller for Control {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.max_window = max_window(rtt.min());
+        let is_full = !app_limited && !mutated(Mutant::BulkFillsQueue);
+        let full_window = is_full.then(|| self.regular_window());
+        self.queue_limit.on_ack(now, sent, full_window, self.mtu);
+        self.max_window = max_window(rtt.min()).min(self.queue_limit.window());
         // Cubic must not grow beyond the cap, or it would take many losses to shrink the window.
         let app_limited = app_limited || self.inner.window() >= self.max_window;
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
@@ -159,6 +170,7 @@ impl Controller for Control {
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             inner: self.inner.clone_box(),
+            queue_limit: self.queue_limit.clone(),
             has_just_sent: AtomicBool::new(false),
             is_closed: self.is_closed.clone(),
             ..*self

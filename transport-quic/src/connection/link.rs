@@ -35,6 +35,8 @@ pub(crate) struct Link {
     warm_for: AtomicUsize,
     /// For large messages of calls.
     budget: Budget,
+    /// Counts the writes of large messages.
+    large_writes: AtomicUsize,
     writes: Writes,
 }
 
@@ -78,6 +80,7 @@ impl Link {
             origin,
             quic,
             halves: AtomicUsize::new(0),
+            large_writes: AtomicUsize::new(0),
             accepted: Arc::default(),
             messages: AtomicUsize::new(0),
             warm_for: AtomicUsize::new(0),
@@ -261,6 +264,12 @@ impl Use {
             link: link.clone(),
             _slot: slot,
         }
+    }
+
+    /// A priority below that of small messages, and below that of each earlier large one.
+    pub(crate) fn next_large_priority(&self) -> i32 {
+        let earlier = self.link.large_writes.fetch_add(1, Ordering::Relaxed);
+        -1 - (earlier % i32::MAX as usize) as i32
     }
 
     /// Something was written.

@@ -4,5 +4,6 @@ pub(crate) mod batching;
 pub(crate) mod congestion;
 pub(crate) mod hello;
 pub(crate) mod link;
+mod queueing;
 pub(crate) mod refusal;
 pub(crate) mod sending;

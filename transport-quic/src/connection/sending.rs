@@ -99,7 +99,11 @@ impl AsyncWrite for SendHalf {
             ready!(self.poll_budget(cx, buf.len()));
         }
         self.is_large |= buf.len() >= LARGE;
-        let priority = -i32::from(self.is_large);
+        // Streams of equal priority take turns, but one large message after the other is sooner done than all at once.
+        let priority = match self.is_large {
+            true => self.of.next_large_priority(),
+            false => 0,
+        };
         if priority != self.priority {
             // Fails when the stream is closed: writing will tell.
             let _ = self.stream.set_priority(priority);

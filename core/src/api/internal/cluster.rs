@@ -159,6 +159,11 @@ impl Cluster {
             .cloned()
     }
 
+    /// The members of the raft group, running or not, as far as this node has the log.
+    pub fn raft_members(&self) -> Vec<NodeId> {
+        Vec::from_iter(self.node().status.load().raft_members.iter().cloned())
+    }
+
     /// Whether the node has a data directory.
     pub fn is_durable(&self) -> bool {
         self.node().is_durable

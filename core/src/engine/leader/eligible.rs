@@ -66,7 +66,8 @@ impl LeaderState {
         if cx.settings.starts_unready && cx.committed.shards() == 0 {
             // Rule M10a: before the first map, a node that has never been ready cannot report that it lags. One that announces
             // a condition has been ready.
-            unready.retain(|node| cx.tag(&node.instance, CONDITION_TAG) == Effect::NoShards.tag());
+            let effects = [Effect::NoShards, Effect::NotReady].map(Effect::tag);
+            unready.retain(|node| effects.contains(&cx.tag(&node.instance, CONDITION_TAG)));
         }
         let mut by_need = [wanted, held_back, unready].into_iter();
         Nodes {
@@ -129,7 +130,9 @@ impl LeaderState {
             let going = matches!(member.state, MemberState::Leaving | MemberState::Left);
             member.kind == MemberKind::NonMember || (going && member.instance == *instance)
         });
-        let fit = kept || (heard.is_some() && caught_up);
+        let keeps_up =
+            || self.keeps_up(cx, &instance.node) || mutated(Mutant::LaggingMemberGainsShards);
+        let fit = kept || (heard.is_some() && caught_up && keeps_up());
         let until = self.eligible_until(cx, instance, kept);
         let until = until.filter(|&until| fit && cx.now < until);
         cx.alarm.set(until, Timer::LivenessTimeout);

@@ -77,6 +77,12 @@ impl LeaderState {
             .any(|(_, follower)| follower.responds(now, timing.dead_after))
     }
 
+    /// Whether a store of this node has every entry that is due (rule M24).
+    pub(super) fn keeps_up(&self, cx: &Context<'_>, node: &NodeId) -> bool {
+        let mut stores = cx.raft.named(node);
+        stores.any(|(id, _)| self.lags.keeps_up(cx.raft, id))
+    }
+
     /// The latencies that the responsive followers report.
     pub(in crate::engine) fn latencies(
         &self,

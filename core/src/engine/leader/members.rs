@@ -8,6 +8,7 @@ use crate::engine::io::Output;
 use crate::engine::log::entry::LogMessage;
 use crate::engine::membership::Member;
 use crate::engine::timer::Timer;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::types::cordons::Cordon;
 use crate::types::ids::{Instance, NodeId};
 
@@ -111,6 +112,7 @@ impl LeaderState {
             let follower = self.followers.get(instance);
             follower.is_some_and(|f| f.responds(cx.now, cx.settings.timing.dead_after))
                 && cx.member(instance).is_none_or(Member::can_vote)
+                && (self.keeps_up(cx, &instance.node) || mutated(Mutant::DismissedBesideLag))
         };
         let admits = |node: &NodeId| {
             let is_known = || cx.raft.has(node);

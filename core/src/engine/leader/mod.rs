@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use super::Counters;
 use super::io::{Output, RaftMembers};
+use super::lag::Lags;
 use super::log::entry::LogMessage;
 use super::log::state::Pending;
 use super::membership::Member;
@@ -152,6 +153,7 @@ pub(super) struct LeaderState {
     /// A follower's silence counts from this time at the earliest. Before it, this node was not ready or was suspended.
     awake_since: Time,
     followers: BTreeMap<Instance, Follower>,
+    pub(super) lags: Lags,
     excused: BTreeSet<Instance>,
     /// Live incarnations that had not acknowledged the pending proposal at the last decision.
     awaited: BTreeSet<Instance>,
@@ -225,6 +227,7 @@ impl LeaderState {
             next_transfer_at: now,
             awake_since: now,
             followers: BTreeMap::new(),
+            lags: Lags::new(now),
             excused: BTreeSet::new(),
             awaited: BTreeSet::new(),
             relevant_pongs: 0,
@@ -442,6 +445,7 @@ impl LeaderState {
         out: &mut VecDeque<Output>,
         counters: &mut Counters,
     ) {
+        self.lags.advance(cx.now, cx.raft, &cx.settings.timing);
         if !self.is_ready() {
             if mutated(Mutant::GrantsBeforeReady) && self.next_ping <= cx.now {
                 self.next_ping = cx.now + cx.settings.timing.ping;

@@ -63,6 +63,16 @@ impl Member {
         self.ready && self.tags.get(CONDITION_TAG).is_none()
     }
 
+    /// Whether it runs and is ready for requests, as far as it has announced.
+    pub(crate) fn takes_requests(&self) -> bool {
+        let is_ready = match self.tags.get(CONDITION_TAG) {
+            // A node that has never been ready announces no condition.
+            None => self.ready,
+            effect => effect == Effect::NoShards.tag(),
+        };
+        self.state.is_there() && is_ready
+    }
+
     /// Whether its disk works, as far as it has announced (rule M20).
     pub(crate) fn can_vote(&self) -> bool {
         self.tags.get(CONDITION_TAG) != Effect::NoVote.tag()

@@ -189,6 +189,8 @@ pub struct Membership {
     /// The number of changes to `members`.
     revision: u64,
     heard: Option<ClusterId>,
+    /// On a non-member, the cluster to whose nodes it keeps. Unlike `profile.cluster`, it is not announced.
+    followed: Option<ClusterId>,
     next_sweep: Option<Time>,
     /// When to ping the suspects next.
     next_suspect_ping: Option<Time>,
@@ -243,6 +245,7 @@ impl Membership {
             group: BTreeSet::new(),
             revision: 0,
             heard: None,
+            followed: None,
             next_sweep: None,
             next_suspect_ping: None,
             rejections: BTreeMap::new(),
@@ -364,6 +367,18 @@ impl Membership {
             return;
         }
         self.profile.cluster = Some(cluster);
+        self.declare_foreign_down();
+        self.revise();
+    }
+
+    /// Makes a non-member reject the nodes of all clusters but this one and its successors (rule M25).
+    pub(in crate::engine) fn set_followed(&mut self, cluster: Option<ClusterId>) {
+        if std::mem::replace(&mut self.followed, cluster) != cluster {
+            self.declare_foreign_down();
+        }
+    }
+
+    fn declare_foreign_down(&mut self) {
         let foreign: Vec<_> = self
             .known
             .values()
@@ -374,7 +389,6 @@ impl Membership {
             self.swim.declare_down(self.now, identity);
         }
         self.sync();
-        self.revise();
     }
 
     /// The raft store was replaced by an empty one: the node belongs to no cluster now.

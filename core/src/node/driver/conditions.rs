@@ -1,4 +1,4 @@
-//! Checks the disk and the hooks, and passes the effects of all conditions to the engine (rules M19 to M22).
+//! Checks the disk and the hooks, and passes the effects of all conditions to the engine (rules M19 to M22, and M24).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::engine::Input;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::conditions::Effect;
 use crate::types::settings::Settings;
-use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, Tags};
+use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, LAG_TAG, Tags};
 use crate::types::time::Time;
 
 /// The name of the condition of a node that can acquire none of its shards.
@@ -18,6 +18,8 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node whose `acquire` hook failed stays without shards. It doubles with each failed trial.
 const MIN_TRIAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(300);
+/// How often a leader updates its report of the members that lag. Every node pulls each update.
+const LAG_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the driver remembers between two checks.
 pub(super) struct Checks {
@@ -30,6 +32,7 @@ pub(super) struct Checks {
     is_acquire_failing: bool,
     /// How often it has asked for shards again since it last served one.
     trials: u32,
+    next_lag_report: Time,
 }
 
 impl Checks {
@@ -41,6 +44,7 @@ impl Checks {
             empty_since: None,
             is_acquire_failing: false,
             trials: 0,
+            next_lag_report: Time::default(),
         }
     }
 }
@@ -68,11 +72,12 @@ impl Driver {
     }
 
     fn announce(&mut self, tag: &'static str, value: Option<&str>) {
-        let status = self.node.status.load_full();
-        if status.tags.get(tag) == value {
+        // Not the published tags, which lack a change from earlier in this turn of the loop.
+        let own = &self.engine.members()[&self.node.instance.node].tags;
+        if own.get(tag) == value {
             return;
         }
-        let mut tags = Tags::clone(&status.tags);
+        let mut tags = Tags::clone(own);
         tags.remove(tag);
         if let Some(Err(error)) = value.map(|value| tags.insert(tag, value)) {
             tracing::warn!(node = %self.node.instance, %error, tag, "other nodes learn of this node's condition late, or not at all");
@@ -100,6 +105,16 @@ impl Driver {
                 Some(reason) => tracing::warn!(node = %self.node.instance, "{reason}"),
                 None => tracing::info!(node = %self.node.instance, "the disk responds again"),
             }
+        }
+    }
+
+    /// Rule M24.
+    pub(super) fn check_lags(&mut self) {
+        let now = self.now();
+        if now >= self.checks.next_lag_report {
+            self.checks.next_lag_report = now + LAG_REPORT_INTERVAL;
+            let report = self.engine.report_lags();
+            self.announce(LAG_TAG, report.as_deref());
         }
     }
 

@@ -202,6 +202,7 @@ impl Driver {
                     self.check_disk();
                     self.check_hooks();
                     self.check_acquire();
+                    self.check_lags();
                     self.sample();
                 }
             }
@@ -441,6 +442,7 @@ impl Driver {
         self.node
             .gate
             .set_cluster(self.engine.established_cluster());
+        self.node.gate.set_followed(self.engine.followed_cluster());
         self.node.gate.set_rank(self.engine.announced_rank());
         let published = self.node.status.load();
         let quorum = self.engine.quorum();

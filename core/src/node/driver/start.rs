@@ -14,10 +14,11 @@ use crate::api::handle::Cluster;
 use crate::engine::{Engine, EngineConfig, Input, Routes};
 use crate::node::config::{Checked, StartError};
 use crate::node::extension::Extensions;
+use crate::node::follow;
 use crate::node::moves::{self, Moves};
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
-use crate::node::rpc::{distances, load, observe};
+use crate::node::rpc::{distances, load};
 use crate::node::{Conditions, Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
 use crate::raft::{
     Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
@@ -280,7 +281,7 @@ fn spawn_listeners(
         inputs.clone(),
     ));
     if !is_member {
-        let follow = observe::follow(node.clone(), inputs);
+        let follow = follow::follow(node.clone(), inputs);
         node.spawn_supervised("the task that follows the cluster", follow);
     }
     datagrams

@@ -1,29 +1,26 @@
 //! How non-members and clients, which have no log, learn the shard map.
 //!
-//! A non-member long-polls a member for changes of leader and map. A client queries a node when it has no map or an outdated
-//! one.
+//! A non-member long-polls members for changes of leader and map; [`follow`](crate::node::follow) chooses them. A client queries a node
+//! when it has no map or an outdated one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
-use super::send;
-use crate::engine::Input;
 use crate::engine::map::encoding::{decode_map, encode_map};
 use crate::node::Node;
-use crate::types::ids::{ClusterId, LogIndex, MemberKind, NodeId, PeerAddr};
+use crate::types::ids::{ClusterId, Instance, LogIndex, NodeId, PeerAddr};
+use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::shard_map::ShardMap;
+use crate::types::versions::since;
 use crate::wire::{StreamKind, decode, encode};
 
 /// How long a member waits for a change before it responds without one.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`LONG_POLL_TIMEOUT`] plus a generous round trip.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Backoff before the next member is tried after a failure.
-const BACKOFF: Duration = Duration::from_millis(100);
 
 /// Both the request and the response of a long poll.
 #[derive(Serialize, Deserialize)]
@@ -120,59 +117,49 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     Some(encode(&response))
 }
 
-/// The non-member's side: long-polls a member for as long as the node runs, and moves to the next one after a failure.
-pub(crate) async fn follow(node: Arc<Node>, inputs: mpsc::UnboundedSender<Input>) {
-    let mut at = 0;
-    while !node.is_stopped() {
-        let members = members(&node);
-        let Some(peer) = members.get(at % members.len().max(1)) else {
-            node.environment.sleep(BACKOFF).await;
-            continue;
-        };
-        match poll_member(&node, peer).await {
-            Some(input) => {
-                if inputs.send(input).is_err() {
-                    return;
-                }
-            }
-            None => {
-                at += 1;
-                node.environment.sleep(BACKOFF).await;
-            }
-        }
-    }
+/// What one incarnation of a member has told a non-member.
+#[derive(Clone, Debug)]
+pub(crate) struct Report {
+    pub(crate) from: Instance,
+    pub(crate) leader: Option<NodeId>,
+    /// The cluster of the map. `None` while the member has no map, or if it speaks protocol version 1.
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) map: Arc<ShardMap>,
 }
 
-/// The present nodes that have a log.
-fn members(node: &Node) -> Vec<PeerAddr> {
-    let status = node.status.load();
-    let members = status
-        .members
-        .values()
-        .filter(|member| member.is_present() && member.kind != MemberKind::NonMember);
-    let peer = |member: &crate::engine::membership::Member| PeerAddr {
-        node: Some(member.instance.node.clone()),
-        addr: member.addr,
-    };
-    members.map(peer).collect()
-}
-
-async fn poll_member(node: &Node, peer: &PeerAddr) -> Option<Input> {
-    let routes = node.routes.load_full();
+/// The non-member's side of a long poll: waits briefly for the member to know more than in its `previous` report.
+///
+/// Returns `None` if the member does not respond, or has restarted since.
+pub(crate) async fn poll(node: &Node, peer: &PeerAddr, previous: Option<Report>) -> Option<Report> {
+    let ask =
+        |kind, request| (node.rpc).call(peer, kind, request, MAX_FRAME_BYTES, RESPONSE_TIMEOUT);
+    let known = previous.as_ref();
     let request = Observation {
-        leader: routes.leader.clone(),
-        map_index: routes.map.index(),
+        leader: known.and_then(|known| known.leader.clone()),
+        map_index: known.map_or(LogIndex(0), |known| known.map.index()),
         map: None,
     };
-    let kind = StreamKind::Observe;
-    let response = send::query(&node.rpc, peer, kind, &request, RESPONSE_TIMEOUT);
-    let response: Observation = response.await.ok()?;
-    let map = match response.map {
-        Some(map) => Arc::new(decode_map(&map).ok()?),
-        None => routes.map.clone(),
-    };
-    Some(Input::Observed {
-        leader: response.leader,
-        map,
-    })
+    let (member, response) = ask(StreamKind::Observe, encode(&request)).await.ok()?;
+    let response: Observation = decode(&response)?;
+    let mut report = previous.unwrap_or_else(|| Report {
+        from: member.instance.clone(),
+        leader: None,
+        cluster: None,
+        map: Arc::default(),
+    });
+    report.leader = response.leader;
+    if let Some(map) = response.map {
+        report.map = Arc::new(decode_map(&map).ok()?);
+    }
+    // An observation does not name the cluster. That of an incarnation is fixed once it has a map, so it is asked for once.
+    if report.cluster.is_none() && report.map.shards() > 0 && member.version >= since::MAP_QUERIES {
+        let request = MapRequest {
+            cluster: node.status.load().cluster,
+            map_index: LogIndex(u64::MAX),
+        };
+        let (again, response) = ask(StreamKind::Map, encode(&request)).await.ok()?;
+        let response = decode::<MapResponse>(&response).filter(|_| again.instance == report.from);
+        report.cluster = Some(response?.cluster?);
+    }
+    (member.instance == report.from).then_some(report)
 }

@@ -9,17 +9,19 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::send::query_with;
+use crate::engine::lag::Report;
 use crate::engine::leader_placement::zone_warning;
 use crate::engine::zone_risk;
 use crate::node::{Node, Status};
 use crate::telemetry::status::{Failover, MemberStatus, NodeStatus, REQUEST, encode_for, read};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::collect::CollectMap;
-use crate::types::conditions::{Condition, Effect};
-use crate::types::events::Role;
+use crate::types::conditions::{CATCHING_UP, Condition, Effect};
+use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::{Instance, MemberKind, NodeId, PeerAddr};
 use crate::types::orders::Orders;
 use crate::types::shard_map::ShardMap;
+use crate::types::stall::{Standstill, list};
 use crate::types::tags::VERSION_TAG;
 use crate::wire::StreamKind;
 
@@ -162,6 +164,14 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
         let reason = format!("{} is not ready", member.instance.node);
         all.push(Condition::new("peers", Effect::Unsettled, reason));
     }
+    if let Some(reason) = lags(status) {
+        all.push(Condition::new(CATCHING_UP, Effect::Warning, reason));
+    }
+    if status.role == Role::NonMember
+        && let Some(reason) = obstacle(node, status, map)
+    {
+        all.push(Condition::new("members", Effect::NotReady, reason));
+    }
     if let Some(reason) = node.rollout_obstacle(status) {
         all.push(Condition::new("rollout", Effect::Unsettled, reason));
     }
@@ -183,6 +193,64 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
     }
     all.sort_by_key(|found| Reverse(found.effect));
     all
+}
+
+/// How much longer than a failover the shards of a dead owner may stay, before a non-member concludes that nothing is committed.
+const STALL_MARGIN: Duration = Duration::from_secs(2);
+
+/// The progress of the members that lag (rule M24), if any do.
+pub(crate) fn lags(status: &Status) -> Option<String> {
+    let leader = (status.leader.as_ref()).and_then(|leader| status.members.get(leader));
+    // A former leader's report may not have expired yet, so the present one's comes last.
+    let reports = (status.members.values().chain(leader)).flat_map(Report::all_of);
+    let reports: BTreeMap<&str, String> = reports
+        .map(|report| (report.node, report.to_string()))
+        .collect_map();
+    (!reports.is_empty()).then(|| Vec::from_iter(reports.into_values()).join("; "))
+}
+
+/// Why a non-member cannot serve (rule M25). Once the node has diagnosed a stall, that says more.
+fn obstacle(node: &Node, status: &Status, map: &ShardMap) -> Option<String> {
+    if status.standstill.is_some() || status.state == NodeState::Stopping {
+        return None;
+    }
+    let members = status.members.values();
+    let members: Vec<&NodeId> = members
+        .filter(|member| member.kind != MemberKind::NonMember)
+        .filter(|member| matches!(member.state, MemberState::Alive | MemberState::Leaving))
+        .map(|member| &member.instance.node)
+        .collect();
+    let takes_requests = |owner: &Instance| {
+        let member = status.members.get(&owner.node);
+        member.is_some_and(|member| member.instance == *owner && member.takes_requests())
+    };
+    let stalled_after = status.failover.time + STALL_MARGIN;
+    let is_long_dead = |owner: &&Instance| {
+        status.members.get(&owner.node).is_some_and(|member| {
+            let is_dead = !member.state.is_there() || member.instance.boot > owner.boot;
+            is_dead && node.environment.now() >= member.since + stalled_after
+        }) && !mutated(Mutant::GatewayReadyBesideStall)
+    };
+    let mut owners = map.members().iter().map(|owner| &owner.instance);
+    if members.is_empty() {
+        let advice = "check that members run, and that UDP packets reach them";
+        Some(format!("no member responds; {advice}"))
+    } else if status.leader.is_none() {
+        let nodes = members.into_iter().cloned().collect();
+        Some(Standstill::NoLeaderReported { nodes }.to_string())
+    } else if let Some(dead) = owners.clone().find(is_long_dead) {
+        let (dead, members) = (&dead.node, list(&members));
+        Some(format!(
+            "the shards of {dead} have not moved although it is down; look at the status of {members}"
+        ))
+    } else if !owners.any(takes_requests) {
+        let members = list(&members);
+        Some(format!(
+            "no owner of shards is ready; look at the status of {members}"
+        ))
+    } else {
+        None
+    }
 }
 
 /// The node's own counters and those of its transport.

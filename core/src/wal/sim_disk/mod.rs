@@ -105,6 +105,7 @@ struct State {
     sync_lies: bool,
     sync_dir_lies: bool,
     delay: Duration,
+    pins_extents: bool,
     /// The number of operations that failed because of an injected fault.
     faults: u64,
 }
@@ -138,6 +139,12 @@ impl SimDisk {
     /// Limits the total size of all files. A write beyond the limit stores what fits and fails. `None` removes the limit.
     pub fn limit(&self, bytes: Option<usize>) {
         self.state().capacity = bytes;
+    }
+
+    /// Makes the disk say that it frees only whole extents, as btrfs does. It still frees every block.
+    #[doc(hidden)]
+    pub fn pretend_to_pin_extents(&self) {
+        self.state().pins_extents = true;
     }
 
     /// Gives the disk a size. Files then take blocks of 4 KiB, except for their holes, and a write that does not fit fails.
@@ -599,6 +606,10 @@ impl Files for SimDisk {
             available: available as u64,
             total: total as u64,
         })
+    }
+
+    fn pins_extents(&self) -> bool {
+        self.state().pins_extents
     }
 }
 

@@ -11,10 +11,10 @@ use super::probes::Probe;
 use crate::stack::world::{Failure, World};
 
 /// Longer than an operation retries a step.
-const TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A backup fails if shard 0 moves, as it may while the cluster recovers.
-async fn back_up(client: &EntityClient) -> Vec<u8> {
+pub(super) async fn back_up(client: &EntityClient) -> Vec<u8> {
     loop {
         let mut file = Vec::new();
         if client.backup(&mut file, |_| {}).await.is_ok() {
@@ -26,7 +26,7 @@ async fn back_up(client: &EntityClient) -> Vec<u8> {
     }
 }
 
-async fn restore(client: EntityClient, file: Vec<u8>) -> Result<(), BackupError> {
+pub(super) async fn restore(client: EntityClient, file: Vec<u8>) -> Result<(), BackupError> {
     client
         .restore(Cursor::new(file), IfNotEmpty::Replace, |_| {})
         .await
@@ -55,9 +55,7 @@ impl World {
 
     /// Backs up while counters are incremented in turn. The node that restores dies midway, and another repeats the restore.
     pub(super) fn interrupt_restore(&mut self) -> Result<(), Failure> {
-        let keys: Vec<_> = (0..self.plan.shards)
-            .filter_map(|shard| self.keys_of(shard, "counter").next())
-            .collect();
+        let keys = self.counter_keys();
         let random = &mut Random::new(self.plan.seed);
         let (node, delay) = (
             random.pick(&self.there()),

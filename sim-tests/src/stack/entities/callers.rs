@@ -65,6 +65,14 @@ impl Workload {
         self.call(client.into(), None, history).await;
     }
 
+    pub(in crate::stack) async fn call_from_gateway(
+        self: Arc<Self>,
+        gateway: Cluster,
+        history: History,
+    ) {
+        self.call(gateway.into(), None, history).await;
+    }
+
     async fn call(&self, client: EntityClient, host: Option<(usize, Sharded)>, history: History) {
         let (environment, deadline) = (Environment::current(), self.plan.deadline);
         let random = &mut Random::new(environment.next_seed());

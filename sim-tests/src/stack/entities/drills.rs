@@ -46,6 +46,12 @@ pub enum Drill {
     ClockAhead,
     /// All wall clocks step past the expiry of some receipts; the others are still found, and all are deleted in the end
     ReceiptsExpire,
+    /// A voter receives the entities over a slow link while others fail or stop; every shard accepts changes again
+    VoterBehind,
+    /// All members are lost, and a backup is restored into new ones; a gateway that kept running serves it
+    ClusterRestored,
+    /// A node is cut off during a restore, and returns after its end; it rejects no request for that restore
+    RestoreMissed,
 }
 
 impl World {
@@ -105,6 +111,9 @@ impl World {
                 })
             }
             Drill::ReceiptsExpire => self.expire_receipts(),
+            Drill::VoterBehind => self.transfer_over_slow_link(),
+            Drill::ClusterRestored => self.restore_into_new_cluster(&replies),
+            Drill::RestoreMissed => self.miss_end_of_restore(),
             Drill::ClockAhead => {
                 let at = self.owning_follower()?;
                 let offset = self.plan.nodes[at].wall + Duration::from_secs(3_600);
@@ -121,7 +130,7 @@ impl World {
         }
     }
 
-    fn owning_follower(&self) -> Result<usize, Failure> {
+    pub(super) fn owning_follower(&self) -> Result<usize, Failure> {
         let found = self
             .there()
             .into_iter()

@@ -5,6 +5,7 @@ mod callers;
 mod drills;
 mod feed;
 mod handlers;
+mod lagging;
 mod plan;
 mod probes;
 mod proxied;

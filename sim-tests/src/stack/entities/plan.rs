@@ -137,6 +137,7 @@ impl EntityPlan {
                 external
             }
             Some(Drill::HangingTimers) => random.pick(&[Store::Log, external]),
+            Some(Drill::VoterBehind | Drill::ClusterRestored | Drill::RestoreMissed) => Store::Log,
             _ => random.pick(&[Store::Log, Store::SmallLog, external, external]),
         };
         let has_shop = store != Store::SmallLog && seed / SHOP_PERIOD % 2 == 1;
@@ -200,7 +201,13 @@ impl Plan {
             .find(|(_, probability)| random.chance(*probability));
         let drill = drill.or(drawn.map(|(drill, _)| drill));
         // Not drawn, so that other seeds keep their plans.
-        let drill = drill.or((seed % SHOP_PERIOD >= 29).then_some(Drill::ReceiptsExpire));
+        let drill = drill.or(match seed % SHOP_PERIOD {
+            19 | 20 => Some(Drill::VoterBehind),
+            21 => Some(Drill::ClusterRestored),
+            22 => Some(Drill::RestoreMissed),
+            29.. => Some(Drill::ReceiptsExpire),
+            _ => None,
+        });
         let count = match drill {
             Some(Drill::ZoneOfFourLost) => 4,
             Some(Drill::ZoneLost) => random.pick(&[3, 3, 5]),
@@ -248,10 +255,15 @@ impl Plan {
             timing,
             ..Self::quiet(seed, count)
         };
+        plan_swarm::add_gateways_and_majority(&mut plan);
+        if drill == Some(Drill::ClusterRestored) {
+            plan.gateways = 1;
+        }
         let pauses = short_pauses(&plan);
         if plan.entities.is_some_and(|plan| plan.has_only_pauses) {
             // The simulated TCP never retransmits, so a loss is a fault of its own.
             (plan.strikes, plan.loss_permille) = (pauses, 0);
+            plan.recovers_with_majority = false;
             return plan;
         }
         plan.strikes = strikes(&plan, spread, random);
@@ -265,6 +277,7 @@ impl Plan {
         if random.chance(0.2) || migrates {
             add_rollout(&mut plan, random);
         }
+        plan.strikes.extend(plan_swarm::slow_links(&plan));
         if seed % 5 == 4 {
             plan.strikes.extend(pauses);
         }

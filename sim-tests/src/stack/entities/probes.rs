@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::ShardId;
 use funk::typed::Message;
-use funk_state::{BoxError, Entity, EntityClient, Kind};
+use funk_state::{BoxError, Entity, EntityClient, Kind, Map};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,7 @@ pub(super) const HANGS: &str = "hangs";
 pub(super) const FAILS_THEN_HANGS: &str = "fails, then hangs";
 pub(super) const TIMER_DELAY: Duration = Duration::from_millis(300);
 const DEADLINE: Duration = Duration::from_secs(3);
+const FILLER: Map<String> = Map::new("filler");
 
 /// What the timers of all probes have done.
 #[derive(Debug, Default)]
@@ -36,6 +37,8 @@ pub(super) enum Probe {
     /// Sent with an idempotency key.
     AddOnce,
     SetTimer(String),
+    /// Stores a row of so many bytes.
+    Fill(usize),
 }
 
 impl Message for Probe {
@@ -53,6 +56,7 @@ async fn handle(mut counter: Entity<u64>, probe: Probe) -> u64 {
         Probe::Read => {}
         Probe::Add | Probe::AddOnce => *counter += 1,
         Probe::SetTimer(name) => counter.set_timer(&name, TIMER_DELAY),
+        Probe::Fill(bytes) => FILLER.put(&mut counter, "row", &"x".repeat(bytes)),
     }
     *counter
 }
@@ -118,7 +122,12 @@ impl World {
 
     /// The same for one key of every shard.
     pub(super) fn probe_shards(&mut self, probe: Probe) -> Result<Vec<u64>, Failure> {
-        let keys = (0..self.plan.shards).filter_map(|shard| self.keys_of(shard, "counter").next());
-        self.probe_keys(keys.collect(), probe)
+        self.probe_keys(self.counter_keys(), probe)
+    }
+
+    /// One key of every shard.
+    pub(super) fn counter_keys(&self) -> Vec<String> {
+        let first = |shard| self.keys_of(shard, "counter").next();
+        (0..self.plan.shards).filter_map(first).collect()
     }
 }

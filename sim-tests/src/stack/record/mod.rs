@@ -382,6 +382,15 @@ impl Record {
         }
     }
 
+    /// All stores are lost. The indexes and terms of the next cluster begin anew.
+    pub(super) fn forget_cluster(&mut self) {
+        self.maps = SameMaps::default();
+        self.acked = Acked::default();
+        self.last_proposed = LogIndex(0);
+        self.newest_term = Term(0);
+        self.phase = Phase::None;
+    }
+
     /// What happens until `after` from now is noticed only later.
     pub(super) fn unnoticed_at(&mut self, after: Duration) {
         self.last_unnoticed = self.last_unnoticed.max(self.now + after);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use funk::Balance;
 use funk::engine::replicated::{Change, Pending};
 use funk::engine::{Engine, Event, Input, LeaseView, NodeState, Output};
-use funk::ids::{ClusterId, Epoch, LogIndex, RaftId, ShardId, Term};
+use funk::ids::{ClusterId, Epoch, LogIndex, MemberKind, RaftId, ShardId, Term};
 use funk::log_message::LogMessage;
 use funk::observer::Observer;
 use funk::time::Time;
@@ -222,13 +222,14 @@ impl Record {
                 }
             }
             Output::Routes(_) => {
-                let members = engine.members().values();
-                let present = members.filter(|member| member.is_present());
-                run.present = present.map(|member| member.instance.clone()).collect();
-                run.tags = engine
-                    .members()
-                    .values()
-                    .filter(|member| member.is_present())
+                let present = || {
+                    let members = engine.members().values();
+                    members.filter(|member| {
+                        member.is_present() && member.kind != MemberKind::NonMember
+                    })
+                };
+                run.present = present().map(|member| member.instance.clone()).collect();
+                run.tags = present()
                     .map(|member| (member.instance.node.clone(), member.tags.clone()))
                     .collect();
                 run.counters = engine.counters().iter().collect();

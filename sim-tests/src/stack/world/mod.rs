@@ -21,6 +21,7 @@ use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig}
 use super::disk_faults::{self, Found};
 use super::entities::Workload;
 use super::faults::Faults;
+use super::gateways;
 use super::operations::{self, Operation};
 use super::over_http;
 use super::plan::{NodePlan, Plan, Transport};
@@ -165,7 +166,9 @@ impl World {
             let (installed, journeys) = (installed.clone(), journeys.clone());
             move |builder: Builder, node: &funk_sim::SimNode| {
                 let at = names.iter().position(|name| *name == node.name);
-                let at = at.expect("only nodes of the plan are described");
+                let Some(at) = at else {
+                    return builder.non_member().timing(plan.timing.clone());
+                };
                 let replica = Replica::default();
                 lock(&replicas)[at] = replica.clone();
                 let installed = &mut lock(&installed)[at];
@@ -213,6 +216,7 @@ impl World {
             sim.at(node.starts_at, move |sim| sim.start(&name, options));
         }
         let history = History::default();
+        gateways::start(&mut sim, &plan, &history, entities.as_ref());
         for client in 1..=plan.load.clients {
             let name = NodeId::new(&format!("c{client}")).expect("a letter and digits are a name");
             let (history, load) = (history.clone(), plan.load);
@@ -365,7 +369,8 @@ impl World {
     /// Whether all is well at this moment.
     pub fn check_recovered(&self) -> Verdict {
         let clocks = self.clocks();
-        self.shared.lock().check_recovered(&self.there(), &clocks)
+        self.shared.lock().check_recovered(&self.there(), &clocks)?;
+        self.check_gateways_are_current()
     }
 
     /// Places of the nodes that should be there.

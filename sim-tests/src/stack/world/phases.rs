@@ -7,7 +7,8 @@ use funk::time::Time;
 
 use super::{Failure, Outcome, World, lock};
 use crate::invariants::{Violation, i9_nothing_lost};
-use crate::stack::faults::start_what_is_down;
+use crate::stack::disk_faults::may_lose_store;
+use crate::stack::faults::{limit_links_to, start_what_is_down};
 use crate::stack::machine_faults::restart_if_hung;
 
 /// How long the cluster may take to recover, beside the longest timeout configured (I8).
@@ -38,10 +39,14 @@ impl World {
 
     /// Calm, recovery, judgement.
     pub fn conclude(&mut self) -> Result<Outcome, Failure> {
+        let held_back = self.hold_one_back();
         self.calm();
         if self.plan.manners.slow_state > 0.0 {
             // What the application has begun it ends at its old pace.
             self.run_for(self.plan.manners.longest_state)?;
+        }
+        if let Some(at) = held_back {
+            self.recover_without(at)?;
         }
         let recovered_in = self.recover()?;
         if !self.plan.operations.is_empty() {
@@ -74,6 +79,54 @@ impl World {
         }
         let what = format!("no map within {within:?} although nothing was wrong");
         Err(self.failure(Violation::new("I8", what)))
+    }
+
+    /// Keeps one node down beyond the faults, if the plan says so and the others are a majority in every configuration.
+    fn hold_one_back(&mut self) -> Option<usize> {
+        if !self.plan.recovers_with_majority || self.maps() == 0 {
+            return None;
+        }
+        // One that is down anyway, or else the leader.
+        let mut candidates = self.there();
+        candidates.sort_by_key(|&at| (self.runs(at), !self.leads(at)));
+        let at = candidates.into_iter().find(|&at| {
+            let record = self.shared.lock();
+            let node = &record.nodes[at];
+            let is_sound = !node.store_is_lost && !node.disk.is_volatile && !node.disk.lies;
+            is_sound
+                && node.disk.fault.is_none()
+                && self.sim.end(&self.names[at]).is_none()
+                && !record.faults_held_off
+                && may_lose_store(&record, at)
+        })?;
+        self.lose(at);
+        // Until it returns, so that no other store is given up which the majority needs.
+        self.shared.lock().nodes[at].store_is_lost = true;
+        Some(at)
+    }
+
+    /// Waits until the majority serves all shards (I8), and then starts the node that was held back.
+    fn recover_without(&mut self, held_back: usize) -> Result<(), Failure> {
+        let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
+        while !self.is_served_without(&[held_back]) {
+            self.expect("I8", self.sim.elapsed() < since + bound, || {
+                let name = &self.names[held_back];
+                format!("not within {bound:?}: the majority serves all shards without {name}")
+            })?;
+            self.run_for(POLL_INTERVAL)?;
+            self.start_what_is_down();
+        }
+        self.reach("recoveries with a majority");
+        // The end of the faults has passed this node by.
+        let name = self.names[held_back].clone();
+        limit_links_to(&mut self.sim, &name, None);
+        self.sim.simulation().end_certificate(&name, false);
+        if let Some(disk) = self.sim.disk(&name) {
+            disk.slow_down(self.plan.nodes[held_back].fsync);
+        }
+        self.shared.lock().nodes[held_back].store_is_lost = false;
+        self.start_again(held_back);
+        Ok(())
     }
 
     /// All faults end: everything is repaired, what is down starts.

@@ -27,7 +27,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) voters: usize,
     /// How long a node has not responded to pings.
     pub(crate) silent_for: &'a dyn Fn(&NodeId) -> Duration,
-    /// Whether an incarnation has responded to a ping recently, in this term.
+    /// Whether an incarnation has responded to a ping recently, in this term, and can acknowledge a write soon.
     pub(crate) answers: &'a dyn Fn(&Instance) -> bool,
     /// Whether the committed or the pending map names the node.
     pub(crate) owns: &'a dyn Fn(&NodeId) -> bool,
