@@ -263,6 +263,14 @@ funk::declare_mutants! {
     RestoreChecksOneDisk = "restore-checks-one-disk",
     /// A compaction ends although a backup still holds the old blocks (rule D18).
     ErasureIgnoresReaders = "erasure-ignores-readers",
+    /// A compaction omits the nodes that have been removed from the raft group (rule D18).
+    ErasureSkipsFormerMembers = "erasure-skips-former-members",
+    /// A compaction does not report the changes that the feed holds (rule D18).
+    ErasureIgnoresFeed = "erasure-ignores-feed",
+    /// Blocks that a file frees count as free on a file system that pins extents (rule D15).
+    PinnedBlocksCountAsFree = "pinned-blocks-count-as-free",
+    /// A node that replays the log acts on a restore or a suspension that has ended (rule O9).
+    ActsOnReplayedRecord = "acts-on-replayed-record",
     /// The file gets format 2 before all nodes are upgraded (rule D7).
     FormatRaisedEarly = "format-raised-early",
     /// A load does not wait for a commit of its row that this node has yet to apply (rule D10).

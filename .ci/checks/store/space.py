@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import itertools
+import json
 import math
 import random
 import re
@@ -190,9 +191,11 @@ def compact(settings: Settings) -> None:
         for key in "small", "large", "recent":
             expect(batch(gateway, key, "DELETE", [""]) == 200, f"{key} was not deleted")
         with ThreadPoolExecutor(1) as pool:
-            done = pool.submit(cluster.ask, "state", "compact")
+            done = pool.submit(cluster.attempt, "state", "compact", "--json")
             load.run("writes during the compaction", "POST", (1_000 + key for key in random_keys(100, lambda: not done.done())), 100)
-            done.result()
+        report = json.loads(done.result().stdout)
+        expect(not any(node["error"] for node in report["nodes"]), f"a node was not compacted: {report['nodes']}")
+        expect(done.result().returncode == bool(report["remaining"]), "the exit status does not say whether receipts remain")
         for node in cluster.nodes:
             found, taken = files_with(node, secret), node.disk_bytes("entities*")
             expect(not found, f"{node.name} has deleted data in {found}")

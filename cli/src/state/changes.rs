@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use funk_state::feed::{Change, Event, FeedError, Position, ReaderStatus, Start, Status};
+use funk_state::feed::{Change, Event, FeedError, Position, ReaderStatus, Retained, Start, Status};
 use funk_state::{EntityClient, ErrorKind};
 use indicatif::HumanBytes;
 
@@ -42,7 +42,7 @@ pub(super) struct FeedArgs {
     /// Delete the stored position of this reader; a handler that still runs begins again
     #[arg(long, value_name = "NAME", conflicts_with_all = ["trim", "json"])]
     forget: Option<String>,
-    /// First delete the changes that all stored readers have read
+    /// First delete the changes that all stored readers have read, and name the readers that hold others back
     #[arg(long)]
     trim: bool,
     /// Print it as JSON
@@ -170,6 +170,14 @@ fn describe_reader(reader: &ReaderStatus) -> String {
     format!("reader {} {state}", reader.name)
 }
 
+pub(super) fn describe_retained(retained: &Retained) -> String {
+    format!(
+        "the feed keeps {} of earlier changes for these readers: {}. Let them catch up, or run `funk state feed --forget NAME`, and trim again",
+        HumanBytes(retained.bytes),
+        retained.readers.join(", ")
+    )
+}
+
 fn describe_status(status: &Status) -> impl Iterator<Item = String> {
     let since = status
         .oldest_ms
@@ -195,8 +203,10 @@ impl FeedArgs {
                 )),
             };
         }
-        if self.trim {
-            entities.trim_feed().await.map_err(Failure::error)?;
+        if self.trim
+            && let Some(retained) = entities.empty_feed().await.map_err(Failure::error)?
+        {
+            errln!("warning: {}", describe_retained(&retained));
         }
         let status = entities.feed_status().await.map_err(Failure::error)?;
         match self.json {

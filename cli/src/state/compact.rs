@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use funk::NodeId;
 use funk::runtime::Environment;
 use funk_state::EntityClient;
-use funk_state::compaction::Report;
+use funk_state::compaction::{Options, Report};
 use indicatif::HumanBytes;
 
+use super::changes::describe_retained;
 use crate::failure::Failure;
 use crate::output::errln;
 
@@ -41,6 +43,15 @@ fn text(report: &Report) -> Vec<String> {
             HumanBytes(key.space.message_bytes)
         ));
     }
+    if let Some(retained) = &report.feed {
+        text.push(match retained.readers.is_empty() {
+            true => format!(
+                "not erased: the feed has {} of earlier changes; compact with --trim-feed",
+                HumanBytes(retained.bytes)
+            ),
+            false => format!("not erased: {}", describe_retained(retained)),
+        });
+    }
     if report.other_message_bytes > 0 {
         text.push(format!(
             "{} of messages wait for other entities, and may come from deleted ones; see `funk state messages --waiting`",
@@ -50,10 +61,23 @@ fn text(report: &Report) -> Vec<String> {
     text
 }
 
-pub(super) async fn run(entities: &EntityClient, json: bool) -> Result<u8, Failure> {
+pub(super) async fn run(
+    entities: &EntityClient,
+    forget: &[NodeId],
+    trim_feed: bool,
+    json: bool,
+) -> Result<u8, Failure> {
+    for node in forget {
+        if !entities.forget_node(node).await.map_err(Failure::error)? {
+            errln!("warning: {node} is no former member, or was forgotten before");
+        }
+    }
+    let mut options = Options::default();
+    options.trim_feed = trim_feed;
     let bar = super::progress(None, "{spinner} {msg}");
     let environment = Environment::current();
-    let mut compaction = Box::pin(entities.compact(|step| bar.set_message(step.to_owned())));
+    let progress = |step: &str| bar.set_message(step.to_owned());
+    let mut compaction = Box::pin(entities.compact_with(options, progress));
     let report = loop {
         match environment
             .timeout(PROGRESS_INTERVAL, &mut compaction)
@@ -70,10 +94,15 @@ pub(super) async fn run(entities: &EntityClient, json: bool) -> Result<u8, Failu
         true => vec![serde_json::json!(report).to_string()],
         false => text(&report),
     })?;
-    match report.nodes.iter().any(|node| node.error.is_some()) {
-        true => Err(Failure::error(
-            "some nodes were not compacted, and may still hold deleted data; run the command again",
-        )),
-        false => Ok(0),
+    let failed = report.nodes.iter().filter(|node| node.error.is_some());
+    let mut places = Vec::from_iter(failed.map(|node| node.node.to_string()));
+    places.extend((!report.remaining.is_empty()).then(|| "receipts or messages".to_owned()));
+    places.extend(report.feed.is_some().then(|| "the feed".to_owned()));
+    match report.is_complete() {
+        true => Ok(0),
+        false => Err(Failure::error(format!(
+            "deleted data may remain in: {}. Do what the report says, and run the command again",
+            places.join(", ")
+        ))),
     }
 }

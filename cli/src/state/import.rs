@@ -39,6 +39,12 @@ pub(super) async fn run(
     if options.allow_delete {
         text += &format!(", {} deleted", summary.deleted);
     }
+    if summary.absent > 0 {
+        text += &format!(
+            "; {} had no entity to delete: check the kind and the key",
+            summary.absent
+        );
+    }
     if summary.messages + summary.discarded_messages > 0 {
         text += &format!(
             "; {} messages imported in place of {} that were waiting",

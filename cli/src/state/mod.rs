@@ -270,7 +270,15 @@ enum Command {
         connection: Connection,
     },
     /// Shrink the files of one node after the other, and erase deleted data from them, while the cluster serves
+    ///
+    /// It exits with 1 if deleted data may remain: on a node that it could not compact, in receipts or messages, or in the feed.
     Compact {
+        /// First delete the changes in the feed that all stored readers have read
+        #[arg(long)]
+        trim_feed: bool,
+        /// Confirm that the data directory of this former member is deleted, so that it is no longer named; may be repeated
+        #[arg(long, value_name = "NODE", value_parser = crate::arguments::node_name)]
+        forget: Vec<funk::NodeId>,
         /// Print the result as JSON
         #[arg(long)]
         json: bool,
@@ -532,7 +540,12 @@ async fn execute(
         }
         Command::Top { limit, json, .. } => top::print(client, addresses, *limit, *json).await,
         Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
-        Command::Compact { json, .. } => compact::run(entities, *json).await,
+        Command::Compact {
+            trim_feed,
+            forget,
+            json,
+            ..
+        } => compact::run(entities, forget, *trim_feed, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
         Command::Restore(_) | Command::Archive(_) | Command::History(_) => {
             unreachable!("these connect by themselves")

@@ -166,6 +166,12 @@ async fn deleting_needs_a_flag_and_a_kind_must_be_registered_or_stored() {
         "{}",
         deleted.err
     );
+    let again = state(&cluster, &["import", "--allow-delete", &file]);
+    assert!(
+        again.err.contains("0 deleted; 1 had no entity"),
+        "{}",
+        again.err
+    );
     for command in ["list", "export"] {
         assert_eq!(state(&cluster, &[command, "counter"]).succeeds(), "");
         state(&cluster, &[command, "backup.jsonl"]).fails(1, &["no kind", "counter", "redirect"]);

@@ -12,8 +12,10 @@ use serde::Serialize;
 use super::parts::Address;
 use super::usage::KeyUsage;
 use crate::api::client::EntityClient;
+use crate::api::feed::{FeedError, Retained};
 use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
+use crate::mutants::{Mutant, mutated};
 use crate::store::log::members::Stage;
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::{Operation, is_unknown_call};
@@ -25,12 +27,31 @@ const SHARDS_IN_FLIGHT: usize = 8;
 #[derive(Clone, Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// Each node that has a copy of the store.
+    /// Each node that may have a copy of the store: the members, and [former ones](EntityClient::forget_node).
     pub nodes: Vec<CompactedNode>,
     /// The keys without an entity that had receipts or waiting messages when the compaction began. Their bytes were not erased.
     pub remaining: Vec<KeyUsage>,
     /// The size of the messages that waited for existing entities. A deleted entity may have sent them.
     pub other_message_bytes: u64,
+    /// The changes from before the compaction that the feed still has. Their bytes were not erased.
+    pub feed: Option<Retained>,
+}
+
+impl Report {
+    /// Whether no node holds an entity that was deleted before the compaction: not in its files, its receipts, its messages or the feed.
+    pub fn is_complete(&self) -> bool {
+        self.nodes.iter().all(|node| node.error.is_none())
+            && self.remaining.is_empty()
+            && self.feed.is_none()
+    }
+}
+
+/// What a compaction may do besides.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// First [empties the feed](EntityClient::empty_feed). A reader without a stored position gets a gap if it is behind.
+    pub trim_feed: bool,
 }
 
 /// The result for one node.
@@ -56,7 +77,20 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the entities are not in the log store, or that is unavailable. The failure of one node is in [`CompactedNode::error`].
-    pub async fn compact(&self, mut progress: impl FnMut(&str)) -> Result<Report, Error> {
+    pub async fn compact(&self, progress: impl FnMut(&str)) -> Result<Report, Error> {
+        self.compact_with(Options::default(), progress).await
+    }
+
+    /// [`compact`](Self::compact), with options.
+    ///
+    /// # Errors
+    ///
+    /// Those of `compact`.
+    pub async fn compact_with(
+        &self,
+        options: Options,
+        mut progress: impl FnMut(&str),
+    ) -> Result<Report, Error> {
         let listed = self
             .step::<(Vec<NodeId>, u32)>(Operation::ListReplicas)
             .await;
@@ -73,7 +107,11 @@ impl EntityClient {
             .await?;
 
         // Before the files are rewritten, because a receipt that expires afterwards stays in them.
-        let mut report = Report::default();
+        progress("looking at the feed");
+        let mut report = Report {
+            feed: self.retained_changes(options.trim_feed).await?,
+            ..Report::default()
+        };
         let mut usages = all_shards()
             .map(|shard| self.usage(shard))
             .buffered(SHARDS_IN_FLIGHT)
@@ -102,6 +140,35 @@ impl EntityClient {
                 }));
         }
         Ok(report)
+    }
+
+    /// Declares that the data directory of a former member has been deleted, so that compactions no longer name it.
+    ///
+    /// Returns whether they have named it.
+    ///
+    /// # Errors
+    ///
+    /// If the node is still a member of the raft group, or the log store is unavailable.
+    pub async fn forget_node(&self, node: &NodeId) -> Result<bool, Error> {
+        let forgotten = self.step(Operation::ForgetReplica(node.clone())).await;
+        forgotten.map_err(|error| match is_unknown_call(&error) {
+            true => Error::invalid("this needs 0.1.4 on all nodes; finish the upgrade"),
+            false => error,
+        })
+    }
+
+    async fn retained_changes(&self, trims: bool) -> Result<Option<Retained>, Error> {
+        let retained = match trims {
+            true => self.empty_feed().await,
+            false => (self.feed_status().await)
+                .map(|status| Retained::before(status.position.point.offset, status)),
+        };
+        match retained {
+            Ok(retained) => Ok(retained.filter(|_| !mutated(Mutant::ErasureIgnoresFeed))),
+            Err(FeedError::Off) => Ok(None),
+            Err(FeedError::Cluster(error)) => Err(error),
+            Err(error) => Err(Error::new(ErrorKind::Unavailable, error.to_string())),
+        }
     }
 
     /// Returns once the rows of the collections that are deleted now have left the shard.

@@ -210,6 +210,8 @@ pub(crate) enum Operation {
     },
     /// Like `FinishRestore`, into a suspension. Without a generation it responds with nothing, which shows that the owner has this step.
     FinishSuspended(Option<u64>),
+    /// Takes a former member off the list of `ListReplicas`, and responds with whether it was there. Since 0.1.4.
+    ForgetReplica(funk::NodeId),
 }
 
 pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";

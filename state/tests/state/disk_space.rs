@@ -84,10 +84,11 @@ fn d18_after_a_compaction_no_file_holds_a_deleted_entity() {
         }
         let report = world.client.compact(|_| {}).await.unwrap();
         assert_eq!(report.remaining.len(), 40, "their receipts are named");
+        assert!(!report.is_complete());
         sleep(120_000).await;
         let report = world.client.compact(|_| {}).await.unwrap();
         assert!(
-            report.remaining.is_empty() && report.nodes.len() == 3,
+            report.is_complete() && report.nodes.len() == 3,
             "{report:?}"
         );
         assert!(!(1..=3).any(|n| holds_padding(&world, n)));
@@ -110,6 +111,68 @@ fn d18_a_compaction_names_the_node_that_is_down_and_compacts_the_others() {
         world.start(2).await;
         world.settle().await;
         assert_all(&world, 1).await;
+    });
+}
+
+#[test]
+fn d18_a_compaction_names_a_node_that_has_left_gracefully() {
+    simulate(async {
+        let mut world = with_snapshots_every(10_000).await;
+        add_to_all(&world).await;
+        world.nodes.remove(&2).unwrap().cluster.leave().await;
+        sleep(1_000).await;
+        let report = world.client.compact(|_| {}).await.unwrap();
+        let failed = Vec::from_iter(report.nodes.iter().map(|node| node.error.is_some()));
+        assert_eq!(failed, [false, true, false], "{report:?}");
+        assert!(!report.is_complete());
+    });
+}
+
+#[test]
+fn d18_a_compaction_names_a_former_member_until_it_is_forgotten() {
+    simulate(async {
+        let mut world = with_snapshots_every(10_000).await;
+        world.start(4).await;
+        world.settle().await;
+        add_to_all(&world).await;
+        world.nodes.remove(&4).unwrap().cluster.leave().await;
+        sleep(3_000).await;
+        // Gossip forgets it.
+        world.stop_all().await;
+        world.start_all().await;
+        let report = world.client.compact(|_| {}).await.unwrap();
+        let (member, former) = (&report.nodes[0].node, report.nodes.last().unwrap());
+        assert!(former.error.is_some(), "{report:?}");
+        let refused = world.client.forget_node(member).await.unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::Invalid);
+        assert!(world.client.forget_node(&former.node).await.unwrap());
+        assert_eq!(world.client.compact(|_| {}).await.unwrap().nodes.len(), 3);
+    });
+}
+
+#[test]
+fn d15_blocks_that_the_file_system_may_pin_are_no_room_for_a_restore_or_a_compaction() {
+    simulate(async {
+        let world = with_disks_of(64 * MIB).await;
+        for key in 0..10 {
+            world.run(&key.to_string(), &[Add, Pad(400_000)]).await;
+        }
+        let backup = world.back_up().await;
+        // This puts the rows into the files.
+        world.client.compact(|_| {}).await.unwrap();
+        // The reserve is 16 MiB, and the floor half of that.
+        world.disks[&2].leave_free(19 * MIB);
+        world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
+        world.client.compact(|_| {}).await.unwrap();
+
+        world.disks[&2].pretend_to_pin_extents();
+        world.disks[&2].leave_free(19 * MIB);
+        let error = world.restore(&backup, IfNotEmpty::Replace).await;
+        assert!(format!("{error:?}").contains("on n2 "), "{error:?}");
+        world.disks[&2].leave_free(11 * MIB);
+        let report = world.client.compact(|_| {}).await.unwrap();
+        let error = report.nodes[1].error.as_ref().unwrap();
+        assert!(error.contains("room for a copy"), "{error}");
     });
 }
 

@@ -21,6 +21,7 @@
 
 mod handler;
 mod json;
+mod retained;
 
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ pub use crate::types::feed::{
 use crate::wire::feed::FeedCall;
 use crate::wire::{Call, await_upgrade};
 pub use handler::Handler;
+pub use retained::Retained;
 
 /// How long one call of a follower waits for changes.
 const WAIT: Duration = Duration::from_secs(5);

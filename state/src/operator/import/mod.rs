@@ -77,6 +77,8 @@ pub struct Summary {
     pub entities: u64,
     /// How many have deleted one.
     pub deleted: u64,
+    /// How many would have deleted one, but their key had no entity.
+    pub absent: u64,
     /// The messages of the file.
     pub messages: u64,
     /// The messages that had waited for its keys.
@@ -351,9 +353,9 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
             for (key, lines) in &batch {
                 requests.push(self.requests.send(lines, self.plan.keys.get(key)));
             }
-            try_join_all(requests).await?;
+            let absent = try_join_all(requests).await?.iter().sum();
             batches.adapt(&batch, environment.now().since(begun));
-            self.summary.count(&batch);
+            self.summary.count(&batch, absent);
             let lines = batches.lines_read;
             (self.progress)(Progress { phase, lines });
             // An empty batch has not waited, and the pause must be renewed.
@@ -364,7 +366,7 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
 }
 
 impl Summary {
-    fn count(&mut self, batch: &Batch) {
+    fn count(&mut self, batch: &Batch, absent: u64) {
         for line in batch.values().flatten() {
             match &line.entity.part {
                 Some(part) if line.has_messages() => self.messages += part.rows.len() as u64,
@@ -373,6 +375,8 @@ impl Summary {
                 None => self.entities += 1,
             }
         }
+        self.deleted -= absent;
+        self.absent += absent;
     }
 }
 
@@ -415,12 +419,23 @@ impl Requests<'_> {
         retry(|| self.client.send_import(key, import.clone())).await
     }
 
-    /// Sends the lines of one key, one after another.
-    async fn send(&self, lines: &[Line], plan: Option<&KeyPlan>) -> Result<(), Error> {
+    /// An entity that cannot be read exists.
+    async fn is_absent(&self, entity: &RecordKey) -> bool {
+        let (kind, key) = kind_and_key(entity);
+        let content = retry(|| self.client.content(kind, &key)).await;
+        content.is_ok_and(|content| content.is_empty())
+    }
+
+    /// Sends the lines of one key, one after another. Returns how many of them delete an entity that does not exist.
+    async fn send(&self, lines: &[Line], plan: Option<&KeyPlan>) -> Result<u64, Error> {
+        let mut absent = 0;
         for line in lines {
             // Later lines of the file replace these messages.
             if line.has_messages() && plan.and_then(|plan| plan.messages_line) > Some(line.number) {
                 continue;
+            }
+            if line.entity.part.is_none() && line.entity.is_empty() {
+                absent += u64::from(self.is_absent(&line.key).await);
             }
             let mut import = line.entity.to_import()?;
             match &mut import {
@@ -444,7 +459,7 @@ impl Requests<'_> {
                 })?;
             }
         }
-        Ok(())
+        Ok(absent)
     }
 
     /// Returns how many messages it has discarded.

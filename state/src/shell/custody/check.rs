@@ -22,6 +22,8 @@ use crate::wire::Mark;
 pub(super) const ROLLED_BACK: &str = "the store has lost acknowledged changes: it has gone back in time, and is now served as it is; \
                                       unless you have restored it, use synchronous replication";
 const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; to start without state, run `funk state use-store`";
+/// How long a new owner tries to learn whether an obstacle still exists, before it takes its shards.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Checks around claims come more often than the lease needs.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -161,6 +163,18 @@ impl Custody {
         self.check_with(&mut checker).await
     }
 
+    /// Rule O9: a new owner must not reject requests because of a restore or a suspension that has ended since its last check.
+    pub(crate) async fn confirm_obstacle(&self) {
+        if self.obstacle().is_some() && !mutated(Mutant::ActsOnReplayedRecord) {
+            let check = async {
+                self.gateway.barrier().await?;
+                self.check(false).await
+            };
+            let environment = self.node.environment();
+            environment.timeout(CONFIRMATION_TIMEOUT, check).await;
+        }
+    }
+
     /// Checks, with a current copy of the log, unless the node has seen this change already. Returns whether it has seen it then.
     pub(super) async fn catch_up(&self, mark: Mark) -> Result<bool, StoreError> {
         let has_seen = || matches!(&*self.standing.borrow(), Standing::Admitted(store, record) if *store == mark.store && record.revision >= mark.revision);
@@ -188,6 +202,9 @@ impl Custody {
         if std::mem::replace(&mut checker.has_failed, true) {
             checker.tenancy.failed(cluster.environment().now());
         }
+        // Rule O9: only the log store has a copy that can be outdated.
+        let mut is_current =
+            !self.gateway.fails_with_cluster() || mutated(Mutant::ActsOnReplayedRecord);
         // Each further round follows a change by this node or another.
         let standing = loop {
             let standing = self.examine(checker, &cluster).await?;
@@ -201,6 +218,14 @@ impl Custody {
                     .swap_register(register.revision, encode(&store))
                     .await
                     .map_err(failure)?,
+                (Some(standing), _)
+                    if !is_current
+                        && standing.pause().is_some()
+                        && standing.pause() != self.standing.borrow().pause() =>
+                {
+                    self.gateway.barrier().await?;
+                    is_current = true;
+                }
                 (Some(standing), _) => break standing,
                 (None, _) => {}
             }

@@ -167,12 +167,15 @@ impl Operations {
             }
             Operation::ListReplicas => {
                 return Ok(encode(&(
-                    self.gateway.replicas(cluster)?,
+                    self.gateway.replicas(cluster).await?,
                     cluster.shard_map().shards(),
                 )));
             }
             Operation::Compact { node, id } => {
                 return Ok(encode(&self.gateway.compact(cluster, &node, id).await?));
+            }
+            Operation::ForgetReplica(node) => {
+                return Ok(encode(&self.gateway.forget_replica(cluster, &node).await?));
             }
             Operation::RequireSections => {
                 return self.require_sections(cluster).await.map(|()| Bytes::new());

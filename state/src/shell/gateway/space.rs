@@ -14,10 +14,14 @@ use crate::shell::node::metrics::LogUsage;
 use crate::store::batch::BackupSize;
 use crate::store::log::LogStore;
 use crate::store::log::members::{self, Stage};
-use crate::store::{Scan, Store};
-use crate::types::error::Error;
+use crate::store::{Scan, Store, StoreError};
+use crate::types::error::{Error, ErrorKind};
 
 const NEARLY_FULL_PERCENT: u64 = 80;
+
+fn unavailable(error: StoreError) -> Error {
+    Error::new(ErrorKind::Unavailable, error.to_string())
+}
 
 impl Gateway {
     /// The size of the log store. All figures are 0 with another store.
@@ -50,17 +54,37 @@ impl Gateway {
         }
     }
 
-    /// The nodes whose files a compaction rewrites. After a move to another store, they may still hold deleted entities.
-    pub(crate) fn replicas(&self, cluster: &Cluster) -> Result<Vec<NodeId>, Error> {
-        if self.log.is_none() && self.replica.is_unused() {
-            return Err(Error::invalid(
+    /// After a move to another store, the nodes' files may still hold deleted entities.
+    fn check_has_copies(&self) -> Result<(), Error> {
+        match self.log.is_none() && self.replica.is_unused() {
+            true => Err(Error::invalid(
                 "the entities are not in the log store, so the nodes have nothing to compact; in PostgreSQL, run VACUUM FULL",
-            ));
+            )),
+            false => Ok(()),
         }
-        Ok(members::with_log(cluster)
-            .into_iter()
-            .map(|member| member.node)
-            .collect())
+    }
+
+    /// The nodes whose files a compaction must rewrite.
+    pub(crate) async fn replicas(&self, cluster: &Cluster) -> Result<Vec<NodeId>, Error> {
+        self.check_has_copies()?;
+        let nodes = self.replica.nodes_with_copy(cluster).await;
+        nodes.map_err(unavailable)
+    }
+
+    /// Takes a former member off that list. Returns whether it was there.
+    pub(crate) async fn forget_replica(
+        &self,
+        cluster: &Cluster,
+        node: &NodeId,
+    ) -> Result<bool, Error> {
+        self.check_has_copies()?;
+        if cluster.raft_members().contains(node) {
+            return Err(Error::invalid(format!(
+                "{node} is still a member; if it is gone for good, run `funk ctl remove {node}` first"
+            )));
+        }
+        let forgotten = self.replica.forget_former_member(cluster, node).await;
+        forgotten.map_err(unavailable)
     }
 
     /// Begins or continues the compaction of one of these nodes.
@@ -70,7 +94,7 @@ impl Gateway {
         node: &NodeId,
         id: u64,
     ) -> Result<Stage, Error> {
-        self.replicas(cluster)?;
+        self.check_has_copies()?;
         members::compact(cluster, node, id).await
     }
 

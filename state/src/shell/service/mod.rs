@@ -77,6 +77,7 @@ impl Service for EntityService {
     ) -> Result<(), AcquireError> {
         self.0.attach(&cluster);
         self.0.shell.node.clock().compare_once(&cluster).await;
+        self.0.shell.custody.confirm_obstacle().await;
         self.0.acquire(&shards);
         Ok(())
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LogStore;
 use super::progress::Progress;
+use super::space::on_disk;
 use crate::lock;
 use crate::store::Store;
 use crate::store::disk::Compaction;
@@ -87,6 +88,20 @@ impl LogStore {
         }
     }
 
+    /// Rule D18: where extents are pinned, the old blocks may return only when all rows have moved.
+    async fn check_room_for_copy(&self, file_bytes: u64) -> Result<(), String> {
+        let needed = file_bytes.min(on_disk(self.bytes() + self.reply_bytes().0));
+        match self.disk_space().await {
+            Some(disk) if disk.available < needed + disk.floor() && self.pins_extents().await => {
+                Err(format!(
+                    "on btrfs, a compaction needs room for a copy of the entities; enlarge the disk by {} MiB, or let the node rejoin with an empty directory",
+                    (needed + disk.floor() - disk.available).div_ceil(1 << 20)
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn run_compaction(
         &self,
         cluster: &Cluster,
@@ -94,6 +109,7 @@ impl LogStore {
     ) -> Result<Stage, Box<dyn Error + Send + Sync>> {
         let pause = || Environment::current().sleep(POLL_INTERVAL);
         let before = self.file_bytes().await;
+        self.check_room_for_copy(before).await?;
         tracing::info!("compacting the log and the file of the entities");
         // The barrier brings every deletion that was acknowledged before the compaction.
         while self.claim(&[]).await.is_err() {

@@ -36,8 +36,8 @@ enum Request {
     Compact(u64),
 }
 
-/// The nodes that have a copy of the store, whether or not they run.
-pub(crate) fn with_log(cluster: &Cluster) -> Vec<MemberInfo> {
+/// The nodes that receive the log, whether or not they run.
+pub(super) fn with_log(cluster: &Cluster) -> Vec<MemberInfo> {
     let mut members = cluster.members();
     members
         .retain(|member| member.kind != MemberKind::NonMember && member.state != MemberState::Left);
@@ -86,7 +86,15 @@ pub(crate) async fn compact(cluster: &Cluster, member: &NodeId, id: u64) -> Resu
             "a compaction needs 0.1.3 on all nodes; finish the upgrade",
         ));
     }
-    ask(cluster, member, Request::Compact(id)).await
+    let mut members = cluster.members().into_iter();
+    match members.find(|known| known.node == *member) {
+        Some(known) if !matches!(known.state, MemberState::Left | MemberState::Failed) => {
+            ask(cluster, member, Request::Compact(id)).await
+        }
+        _ => Ok(Stage::Failed(format!(
+            "it is not running. Start it, or delete its data directory and add `--forget {member}`"
+        ))),
+    }
 }
 
 impl LogStore {
@@ -135,7 +143,11 @@ impl LogStore {
             true => size.file_bytes.unwrap_or(on_disk(counted)),
             false => counted.saturating_mul(2),
         };
-        let room = (disk.available + self.file_bytes().await).saturating_sub(disk.reserve());
+        let replaced = match self.pins_extents().await {
+            true => 0,
+            false => self.file_bytes().await,
+        };
+        let room = (disk.available + replaced).saturating_sub(disk.reserve());
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         (needed > room).then(|| {
             format!("the backup needs {} MiB, and the disk has {} MiB to spare beside its reserve of {} MiB; enlarge it, or free some space", mib(needed), room >> 20, mib(disk.reserve()))

@@ -15,12 +15,14 @@
 //! | [`space`], [`hold`] | limits, disks that fill up, and the views that make the file grow |
 //! | [`review`] | tells the other members of this one's disk and transfers, and learns of theirs |
 //! | [`members`], [`compaction`] | an operator's requests to each member: its room, and the compaction of its files |
+//! | [`former_members`] | remembers the removed nodes, whose files a compaction cannot reach |
 //! | [`inspect`](mod@inspect) | checks a data directory offline |
 
 mod checkpoints;
 mod compaction;
 mod entry;
 mod feed;
+mod former_members;
 mod hold;
 pub(crate) mod inspect;
 pub(crate) mod members;
@@ -81,6 +83,7 @@ struct Shared {
     pace: pace::Pace,
     holds: Mutex<Vec<Weak<Hold>>>,
     review: review::Review,
+    seen_members: former_members::SeenMembers,
     compaction: Mutex<Option<compaction::Job>>,
     unapplied: Mutex<Unapplied>,
     space: Space,

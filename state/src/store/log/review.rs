@@ -105,6 +105,9 @@ impl LogStore {
                 }
             }
             let environment = cluster.environment().clone();
+            // The next review tries again.
+            let recorded = self.record_former_members(&cluster);
+            environment.timeout(INTERVAL, recorded).await;
             drop(cluster);
             environment
                 .timeout(INTERVAL, self.0.review.is_due.notified())

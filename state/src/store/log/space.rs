@@ -6,6 +6,7 @@ use funk::wal::files::Space as DiskSpace;
 use funk::wal::volume::Lane;
 
 use super::LogStore;
+use crate::mutants::{Mutant, mutated};
 use crate::store::table::Totals;
 use crate::types::limits::{DEFAULT_LOG_LIMIT_BYTES, MAX_LOG_LIMIT_BYTES};
 
@@ -127,6 +128,18 @@ impl LogStore {
     /// The space into which rows can grow. On a file system without holes, half of the file's free blocks count, too.
     pub(super) fn room(&self, disk: DiskSpace) -> u64 {
         disk.available + self.database().map_or(0, |file| file.trapped_bytes() / 2)
+    }
+
+    /// Whether the blocks of deleted rows may stay in use on the disk, although the file no longer has them (rule D15). Blocks.
+    pub(super) fn keeps_freed_blocks(&self) -> bool {
+        self.volume().pins_extents() && !mutated(Mutant::PinnedBlocksCountAsFree)
+    }
+
+    /// [`keeps_freed_blocks`](Self::keeps_freed_blocks), for async code.
+    pub(super) async fn pins_extents(&self) -> bool {
+        let (store, volume) = (self.clone(), self.volume());
+        let pins = volume.read(Lane::Background, move || store.keeps_freed_blocks());
+        pins.await.unwrap_or(true)
     }
 
     /// Asks the file system for its free space, and reacts at once if that runs out. Blocks.

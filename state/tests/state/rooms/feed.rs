@@ -481,6 +481,25 @@ impl Received {
 }
 
 #[test]
+fn d18_a_compaction_names_the_changes_in_the_feed_and_the_reader_that_holds_them() {
+    simulate(async {
+        let (world, received) = Received::start(fed).await;
+        received.fails.store(true, Relaxed);
+        world.set_value("a", 1).await;
+        let mut options = funk_state::compaction::Options::default();
+        let compact = async |options| world.client.compact_with(options, |_| {}).await.unwrap();
+        let report = compact(options).await;
+        assert!(report.feed.is_some() && !report.is_complete(), "{report:?}");
+        options.trim_feed = true;
+        assert_eq!(compact(options).await.feed.unwrap().readers, ["copy"]);
+        received.fails.store(false, Relaxed);
+        received.expect(&world, &["a = 1"]).await;
+        let report = compact(options).await;
+        assert!(report.is_complete(), "{report:?}");
+    });
+}
+
+#[test]
 fn h9_a_handler_continues_after_its_failures_and_on_the_next_node() {
     simulate(async {
         let (mut world, received) = Received::start(fed).await;

@@ -69,7 +69,11 @@ impl LogStore {
         if let Some(space) = self.measure_disk() {
             let needed =
                 on_disk(total_bytes.saturating_sub(own.bytes)).saturating_add(space.floor());
-            let room = self.room(space) + own.bytes.saturating_sub(total_bytes);
+            let freed = match self.keeps_freed_blocks() {
+                true => 0,
+                false => own.bytes.saturating_sub(total_bytes),
+            };
+            let room = self.room(space) + freed;
             if room < needed {
                 self.0.receiving.report_lack_of_room(needed - room);
                 return Ok(Some(Reply::Declined));
