@@ -18,6 +18,7 @@ use crate::format::keys::prefixed;
 use crate::mutants::{Mutant, mutated};
 use crate::store::log::members::Stage;
 use crate::types::error::{Error, ErrorKind};
+use crate::wire::feed::NO_FEED;
 use crate::wire::{Operation, is_unknown_call};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -166,6 +167,8 @@ impl EntityClient {
         match retained {
             Ok(retained) => Ok(retained.filter(|_| !mutated(Mutant::ErasureIgnoresFeed))),
             Err(FeedError::Off) => Ok(None),
+            // The cluster has moved from the log to a custom store.
+            Err(FeedError::Cluster(error)) if error.to_string().contains(NO_FEED) => Ok(None),
             Err(FeedError::Cluster(error)) => Err(error),
             Err(error) => Err(Error::new(ErrorKind::Unavailable, error.to_string())),
         }

@@ -11,6 +11,9 @@ use crate::store::batch::Change;
 use crate::types::feed::position::Point;
 use crate::types::feed::{Filter, Start};
 
+/// The error of all calls with a custom store. Callers know it by this text, which earlier releases send too.
+pub(crate) const NO_FEED: &str = "a custom store has no feed; use the log or PostgreSQL";
+
 /// Each response is a `Result` with a [`FeedError`](crate::feed::FeedError). Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum FeedCall {

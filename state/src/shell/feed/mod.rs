@@ -38,7 +38,7 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::feed::{Change, FeedError};
 use crate::types::limits::MAX_PAGE_CHANGES;
 use crate::wire::encode;
-use crate::wire::feed::FeedCall;
+use crate::wire::feed::{FeedCall, NO_FEED};
 
 /// The owner of this shard maintains the feed, and runs the handlers.
 const HOME: ShardId = ShardId(0);
@@ -99,7 +99,7 @@ impl Feed {
     }
 
     fn store(&self) -> Result<&dyn FeedStore, Error> {
-        let custom = |_| Error::invalid("a custom store has no feed; use the log or PostgreSQL");
+        let custom = |_| Error::invalid(NO_FEED);
         Ok(self.gateway.control().map_err(custom)?)
     }
 
