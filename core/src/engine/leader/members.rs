@@ -112,7 +112,9 @@ impl LeaderState {
             let follower = self.followers.get(instance);
             follower.is_some_and(|f| f.responds(cx.now, cx.settings.timing.dead_after))
                 && cx.member(instance).is_none_or(Member::can_vote)
-                && (self.keeps_up(cx, &instance.node) || mutated(Mutant::DismissedBesideLag))
+                && (self.keeps_up(cx, &instance.node)
+                    || mutated(Mutant::DismissedBesideLag)
+                    || mutated(Mutant::PromotedBeforeFirstAck))
         };
         let admits = |node: &NodeId| {
             let is_known = || cx.raft.has(node);
