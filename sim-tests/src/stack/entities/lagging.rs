@@ -17,6 +17,8 @@ use crate::stack::world::{Failure, World, lock};
 const RESTORING: &str = "is being restored";
 const ROW_BYTES: usize = 25_000;
 const ROWS: usize = 100;
+/// With a longer interval between snapshots, the voter catches up from the log.
+const MAX_SNAPSHOT_INTERVAL: u64 = 30;
 const LINK_BYTES_PER_SECOND: u64 = 250_000;
 /// How often a node that has returned gets a request for each shard.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,7 +33,14 @@ impl World {
             let keys = (0..10).map(|number| format!("filler {round} {number}"));
             self.probe_keys(keys.collect(), Probe::Fill(ROW_BYTES))?;
         }
-        let lag = self.return_over_slow_link(at, ROWS * ROW_BYTES, LINK_BYTES_PER_SECOND);
+        // Small entries, until a snapshot covers the rows. The voter would otherwise need them twice: as entities, and as the entries
+        // after that snapshot.
+        for _ in 0..3 * self.plan.snapshot_every.min(MAX_SNAPSHOT_INTERVAL) {
+            self.probe_keys(vec!["small filler".to_owned()], Probe::Fill(1))?;
+        }
+        let feed = self.plan.entities.as_ref().and_then(|plan| plan.feed_bytes);
+        let bytes = ROWS * ROW_BYTES + feed.unwrap_or(0).min(ROWS * ROW_BYTES);
+        let lag = self.return_over_slow_link(at, bytes, LINK_BYTES_PER_SECOND);
         self.catch_up(&lag, random.pick(&Meanwhile::ALL))?;
         self.reach("drills with a voter that is behind");
         self.await_changes_for("I19")
