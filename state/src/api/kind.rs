@@ -30,7 +30,7 @@ use crate::shell::registry::{
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::types::term::ToTerm;
-use crate::wire::message::{UNSUPPORTED, encode_reply};
+use crate::wire::message::{encode_reply, is_err};
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -196,8 +196,8 @@ impl<T: EntityState> Kind<T> {
 
     /// Handles a type of message, which an [`EntityClient`](crate::EntityClient), [`Entity::ask`] or [`Entity::send`] sends.
     ///
-    /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that the caller could not decode: messages
-    /// and replies use postcard, which rules out `flatten`, `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value`.
+    /// If the reply is a `Result`, an `Err` discards the handler's changes. So does a reply that would not arrive as it is:
+    /// [`Message`] lists the attributes of serde that cause this.
     pub fn on<M: Message, F>(
         self,
         handler: impl Fn(Entity<T>, M) -> F + Send + Sync + 'static,
@@ -509,7 +509,7 @@ where
         Box::pin(async move {
             let Ok((message, [])) = postcard::take_from_bytes::<M>(message) else {
                 return Err(Error::invalid(format!(
-                    "the owner reads {} differently; rename a message whose fields change; {UNSUPPORTED}",
+                    "the owner reads {} differently; rename a message whose fields change, and check its `try_from` and `deserialize_with`",
                     M::name()
                 )));
             };
@@ -537,7 +537,7 @@ where
         Box::pin(async move {
             let message = from_json::<M>(&message, schema.version, schema.migrate.as_ref())?;
             let reply = (self.handler)(T::get().await?, message).await;
-            if self.can_fail && encode_reply::<M>(&reply)?.first() == Some(&1) {
+            if self.can_fail && is_err(&reply) {
                 let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
                 return Ok(Returned::Failure(
                     format!("its handler returned {reply}").into(),

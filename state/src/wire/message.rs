@@ -1,39 +1,44 @@
-//! Encodes typed messages and their replies. Postcard writes some values that it cannot read, so they are checked first.
+//! Encodes typed messages and their replies, if they arrive as they are.
 
 use bytes::Bytes;
+use funk::internal::encode_checked;
 use funk::typed::Message;
 use serde::Serialize;
 
-use crate::format::json;
 use crate::types::error::Error;
-use crate::wire::try_encode;
 
-pub(crate) const UNSUPPORTED: &str =
-    "postcard does not support `flatten`, `tag`, `untagged`, omitted fields or `serde_json::Value`";
-
-fn encode(value: &impl Serialize) -> Result<Bytes, String> {
-    json::check_none_omitted(value).map_err(|problem| problem.to_string())?;
-    try_encode(value).map_err(|_| UNSUPPORTED.to_owned())
-}
+/// Most messages and replies fit into this many bytes, and are encoded without growing their buffer.
+const INITIAL_CAPACITY: usize = 128;
 
 pub(crate) fn encode_message<M: Message>(message: &M) -> Result<Bytes, Error> {
-    encode(message)
+    encode_checked(message, Vec::with_capacity(INITIAL_CAPACITY))
+        .map(Bytes::from)
         .map_err(|reason| Error::invalid(format!("{} cannot be encoded: {reason}", M::name())))
 }
 
-/// Fails if the caller could not decode the reply, which it would find out only after the commit.
+/// Fails if the caller would read another reply or none, which it would find out only after the commit.
 pub(crate) fn encode_reply<M: Message>(reply: &M::Reply) -> Result<Bytes, Error> {
-    let checked =
-        encode(reply).and_then(
-            |bytes| match postcard::take_from_bytes::<M::Reply>(&bytes) {
-                Ok((_, [])) => Ok(bytes),
-                _ => Err(format!("it does not read back; {UNSUPPORTED}")),
-            },
-        );
-    checked.map_err(|reason| {
-        Error::invalid(format!(
-            "the reply to {} cannot be encoded: {reason}",
-            M::name()
-        ))
-    })
+    let invalid = |reason| {
+        let name = M::name();
+        Error::invalid(format!("the reply to {name} cannot be encoded: {reason}"))
+    };
+    let bytes = encode_checked(reply, Vec::with_capacity(INITIAL_CAPACITY))
+        .map_err(|reason| invalid(reason.to_string()))?;
+    // The check leaves a value that its own type rejects to the receiver.
+    if !matches!(postcard::take_from_bytes::<M::Reply>(&bytes), Ok((_, []))) {
+        return Err(invalid(format!(
+            "the `Deserialize` of `{}` rejects it; check `try_from` and `deserialize_with`",
+            std::any::type_name::<M::Reply>()
+        )));
+    }
+    // A receipt keeps the reply, and the memory budget does not count spare capacity.
+    Ok(bytes.into_boxed_slice().into())
+}
+
+/// Whether a reply that is a `Result` is an `Err`, even if its content cannot be encoded.
+pub(crate) fn is_err(reply: &impl Serialize) -> bool {
+    // Postcard starts an enum with the index of its variant. The rest does not fit.
+    let mut index = [0];
+    let _ = postcard::to_slice(reply, &mut index);
+    index == [1]
 }

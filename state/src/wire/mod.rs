@@ -372,13 +372,10 @@ fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Erro
 }
 
 /// Allocates once: `Bytes` needs a second allocation for a vector with spare capacity.
-pub(crate) fn try_encode(value: &impl Serialize) -> postcard::Result<Bytes> {
-    let size = postcard::serialize_with_flavor(value, Size::default())?;
-    postcard::to_extend(value, Vec::with_capacity(size)).map(Bytes::from)
-}
-
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    try_encode(value).expect("plain data always encodes")
+    let size = postcard::serialize_with_flavor(value, Size::default());
+    let bytes = size.and_then(|size| postcard::to_extend(value, Vec::with_capacity(size)));
+    bytes.expect("plain data always encodes").into()
 }
 
 impl Call<'_> {

@@ -217,8 +217,8 @@ fn a_message_reply_or_state_that_would_not_read_back_changes_nothing() {
     simulate(async {
         let world = World::with(|| Entities::builder().kind(Kind::new("k").on(patch))).await;
         for (message, reason) in [
-            (Patch::Limit { limit: None }, "`$.Limit.limit` is omitted"),
-            (Patch::ReplyWithoutLimit, "`$.Limit.limit` is omitted"),
+            (Patch::Limit { limit: None }, "`$.Limit.limit` of"),
+            (Patch::ReplyWithoutLimit, "`$.Limit.limit` of"),
             (Patch::Json(json!(1)), "serde_json::Value"),
             (Patch::ReplyWithJson, "serde_json::Value"),
             (Patch::StoreNan, "NaN"),

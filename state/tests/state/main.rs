@@ -4,6 +4,7 @@
     reason = "the tests watch from outside the nodes"
 )]
 
+mod attributes;
 mod backups;
 mod busy;
 mod conditions;

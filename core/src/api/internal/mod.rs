@@ -18,6 +18,7 @@ mod builder;
 mod cluster;
 
 use crate::api::typed::AskError;
+pub use crate::api::typed::encoding::{Unsendable, encode_checked};
 pub use crate::node::extension;
 pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};

@@ -7,12 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Message, encoded};
+use super::Message;
+use super::encoding::encode_checked;
 use crate::api::client::Client;
 use crate::api::cluster::Cluster;
 use crate::transport::BoxFuture;
 use crate::types::call::{CallError, Request};
 use crate::wire::decode;
+
+/// Most messages fit into this many bytes, and are encoded without growing their buffer.
+const INITIAL_MESSAGE_BYTES: usize = 128;
 
 /// Why a message has no reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -21,10 +25,12 @@ pub enum AskError {
     /// The call failed.
     #[error(transparent)]
     Call(CallError),
-    /// The message failed to serialize. Nothing was sent.
+    /// The message failed to serialize, or [would not arrive as it is](Message#encoding). Nothing was sent.
     #[error("the message cannot be sent: {0}")]
     Unsendable(String),
     /// The owner does not know this message type, or encodes it differently. Check that all nodes run the same program.
+    ///
+    /// This is also the error if the handler has run, and its reply [would not arrive as it is](Message#encoding).
     #[error("the owner and this program disagree on the message type: {0}")]
     NotUnderstood(String),
 }
@@ -81,8 +87,10 @@ impl<M> fmt::Debug for Ask<M> {
 
 impl<M: Message> Ask<M> {
     fn new(sender: Sender, key: Bytes, message: &M) -> Self {
-        let (body, unsendable) = match encoded(&(M::name(), message)) {
-            Ok(body) => (body, None),
+        let name = postcard::to_io(M::name(), Vec::with_capacity(INITIAL_MESSAGE_BYTES));
+        let name = name.expect("plain data always encodes");
+        let (body, unsendable) = match encode_checked(message, name) {
+            Ok(body) => (body.into(), None),
             Err(error) => (Bytes::new(), Some(error.to_string())),
         };
         Self {

@@ -40,7 +40,9 @@
 //! Errors of your own are typed, too: let the reply be a `Result`.
 
 mod ask;
+pub(super) mod encoding;
 mod moves;
+mod transfer;
 
 use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
@@ -59,6 +61,8 @@ use crate::types::ids::{Epoch, ShardId};
 use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard};
 use crate::wire::decode;
 
+use encoding::encode_checked;
+
 pub use ask::{Ask, AskError};
 pub use moves::Arrival;
 
@@ -66,10 +70,28 @@ pub use moves::Arrival;
 /// waits for a disk or a database.
 const MAX_CONCURRENT_SHARDS: usize = 32;
 
+/// The size of a reply's first buffer. It is small because the owner remembers replies, and does not count their spare capacity.
+const INITIAL_REPLY_BYTES: usize = 32;
+
 /// A message to the owner of a key.
 ///
-/// It and its reply are encoded with postcard, which is not self-describing. When you change a message's fields, give it a new
-/// [name](Self::name), or old and new nodes decode it differently during an upgrade.
+/// # Encoding
+///
+/// A message and its reply are encoded with postcard, which writes fields and variants by position, without names. The sender checks
+/// each value first. If the receiver would read another one, nothing is sent, and the error names the cause:
+///
+/// - `flatten`, `tag`, `content`, `untagged`, or a `serde_json::Value`.
+/// - A field that `skip_serializing_if` omits, or that has only one of `skip_serializing` and `skip_deserializing`.
+/// - A skipped variant, and any variant after one with `skip` or `skip_deserializing`. Put skipped variants last.
+/// - `serialize_with`, `deserialize_with`, `into` or `from`, if the two directions use different types.
+///
+/// Serde's other attributes work. A field with `skip` is not sent, and arrives as its default.
+///
+/// # Changing a message
+///
+/// The check knows only the sender's program. If a new version inserts, removes or reorders variants or fields, old and new nodes may
+/// read each other's messages as other values, **without an error**. Add variants at the end. After any other change to a message or
+/// its reply, give the message a new [name](Self::name).
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     /// The type of the owner's response.
     type Reply: Serialize + DeserializeOwned + Send;
@@ -91,7 +113,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
 /// **Messages are handled concurrently, even those for the same key.** A keeper is not an actor: it has no mailbox, and
 /// [`Handle::handle`] gets a shared reference to the state, which all keys of the shard share. So use atomics or put a lock in
 /// the state, and hold the lock from a read to the write that depends on it. To handle one message at a time in each shard, make
-/// the state a `tokio::sync::Mutex` and lock it for the whole handler. See also [`Service`](Service#concurrency).
+/// the state a `tokio::sync::Mutex` and lock it for the whole handler. [`Typed::transfers_locked_state`] can transfer such a state.
+/// See also [`Service`](Service#concurrency).
 /// Entities (the crate `funk-state`) handle one message at a time for each key, and are durable.
 ///
 /// Up to 32 shards that move together are prepared, opened or closed concurrently.
@@ -258,7 +281,8 @@ impl<K: Keeper> Typed<K> {
                     ServiceError::from(format!("the owner cannot decode this {}", M::name()))
                 })?;
                 let reply = keeper.handle(&state, message, &request).await;
-                encoded(&reply).map_err(|error| {
+                let encoded = encode_checked(&reply, Vec::with_capacity(INITIAL_REPLY_BYTES));
+                encoded.map(Bytes::from).map_err(|error| {
                     ServiceError::from(format!(
                         "the reply to {} cannot be sent: {error}",
                         M::name()
@@ -371,7 +395,7 @@ impl<K: Keeper> Service for Typed<K> {
     }
 
     async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
-        self.export_shard(request)
+        self.export_shard(request).await
     }
 }
 
@@ -389,11 +413,6 @@ where
         }
     }
     failed.map_or(Ok(()), Err)
-}
-
-/// A user's `Serialize` implementation may fail.
-fn encoded(content: &impl Serialize) -> postcard::Result<Bytes> {
-    postcard::to_stdvec(content).map(Bytes::from)
 }
 
 #[cfg(test)]

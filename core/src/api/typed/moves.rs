@@ -7,10 +7,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Keeper, Typed};
+use super::{Keeper, Typed, transfer};
 use crate::api::handle::Cluster;
 use crate::api::service::{AcquireError, ServiceError};
 use crate::runtime::Environment;
+use crate::transport::BoxFuture;
 use crate::types::chunks;
 use crate::types::ids::ShardId;
 use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
@@ -30,23 +31,29 @@ pub struct Arrival<S> {
 /// A larger buffer is not kept.
 const MAX_SPARE_BYTES: usize = 8 << 20;
 
+type Encode<S> = for<'a> fn(&'a S, &'a mut Vec<u8>) -> BoxFuture<'a, Result<(), String>>;
+
 pub(super) struct Codec<S> {
-    encode: fn(&mut Vec<u8>, &S) -> Result<(), rmp_serde::encode::Error>,
+    encode: Encode<S>,
     decode: fn(&[u8]) -> Result<S, rmp_serde::decode::Error>,
     /// A buffer for the next shard. While shards are paused, the page faults of a new one would cost more than the encoding.
     spare: Mutex<Vec<u8>>,
 }
 
 impl<S> Codec<S> {
-    fn with_buffer<T>(&self, work: impl FnOnce(&mut Vec<u8>) -> T) -> T {
-        let spare = || self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut buffer = std::mem::take(&mut *spare());
-        buffer.clear();
-        let result = work(&mut buffer);
+    fn spare(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_buffer(&self) -> Vec<u8> {
+        std::mem::take(&mut *self.spare())
+    }
+
+    fn return_buffer(&self, mut buffer: Vec<u8>) {
         if buffer.capacity() <= MAX_SPARE_BYTES {
-            *spare() = buffer;
+            buffer.clear();
+            *self.spare() = buffer;
         }
-        result
     }
 }
 
@@ -62,13 +69,35 @@ impl<K: Keeper> Typed<K> {
     ///
     /// The format is MessagePack with field names, so a new version of the program can drop fields, and add some with
     /// `#[serde(default)]`. State that cannot be decoded is logged and counts as missing.
+    ///
+    /// The sender decodes the state once itself. If the result differs, it logs the cause and sends nothing. A field with
+    /// `#[serde(skip)]` escapes that check and arrives as its default: rebuild it in [`Keeper::open_with`].
     pub fn transfers_state(mut self) -> Self
     where
         K::State: Serialize + DeserializeOwned,
     {
         self.codec = Some(Codec {
-            encode: |bytes, state| rmp_serde::encode::write_named(bytes, state),
+            encode: |state, bytes| Box::pin(async { transfer::encode_checked(state, bytes) }),
             decode: |bytes| rmp_serde::from_slice(bytes),
+            spare: Mutex::default(),
+        });
+        self
+    }
+
+    /// [`transfers_state`](Self::transfers_state) for a state that is a `tokio::sync::Mutex`, which serde cannot encode.
+    ///
+    /// The transfer waits for the lock as a handler does, and holds it while it encodes the content. The format is that of the
+    /// content, so a new version of the program can change from one type of mutex to the other.
+    pub fn transfers_locked_state<T>(mut self) -> Self
+    where
+        K: Keeper<State = tokio::sync::Mutex<T>>,
+        T: Serialize + DeserializeOwned + Send + 'static,
+    {
+        self.codec = Some(Codec {
+            encode: |state, bytes| {
+                Box::pin(async { transfer::encode_checked::<T>(&*state.lock().await, bytes) })
+            },
+            decode: |bytes| rmp_serde::from_slice(bytes).map(tokio::sync::Mutex::new),
             spare: Mutex::default(),
         });
         self
@@ -96,7 +125,7 @@ impl<K: Keeper> Typed<K> {
         }
     }
 
-    pub(super) fn export_shard(
+    pub(super) async fn export_shard(
         &self,
         request: ExportRequest,
     ) -> Result<Option<Exported>, ServiceError> {
@@ -104,20 +133,21 @@ impl<K: Keeper> Typed<K> {
         let Some((codec, state)) = self.codec.as_ref().zip(state) else {
             return Ok(None);
         };
-        codec.with_buffer(|bytes| {
-            (codec.encode)(bytes, &state).map_err(|error| error.to_string())?;
-            if !request.is_final {
-                let signature = chunks::signature(bytes, Environment::current().next_seed());
-                return Ok(Some(Exported::whole(bytes.clone()).with_mark(signature)));
-            }
-            let changes = request
-                .since
-                .and_then(|mark| chunks::difference(&mark, bytes));
-            Ok(Some(changes.map_or_else(
-                || Exported::whole(bytes.clone()),
-                Exported::changes,
-            )))
-        })
+        let mut bytes = codec.take_buffer();
+        (codec.encode)(&state, &mut bytes).await?;
+        let whole = || Exported::whole(bytes.clone());
+        let exported = if request.is_final {
+            let since = request.since;
+            let changes = since.and_then(|mark| chunks::difference(&mark, &bytes));
+            changes.map_or_else(whole, Exported::changes)
+        } else {
+            whole().with_mark(chunks::signature(
+                &bytes,
+                Environment::current().next_seed(),
+            ))
+        };
+        codec.return_buffer(bytes);
+        Ok(Some(exported))
     }
 
     /// The bulk stays, in case the opening fails and is repeated.
@@ -150,7 +180,10 @@ impl<K: Keeper> Typed<K> {
         let current = match (gained.state, &bulk) {
             (Transferred::Whole(bytes), _) => decode(&bytes),
             (Transferred::Changes(changes), Some(bulk)) => self.codec.as_ref().and_then(|codec| {
-                codec.with_buffer(|new| decode(chunks::patch(bulk, &changes, new)?))
+                let mut buffer = codec.take_buffer();
+                let state = chunks::patch(bulk, &changes, &mut buffer).and_then(decode);
+                codec.return_buffer(buffer);
+                state
             }),
             _ => None,
         };

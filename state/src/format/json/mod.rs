@@ -114,11 +114,6 @@ pub(crate) fn check_all_known<T: Serialize + DeserializeOwned + Default>(
         .map_or(Ok(()), |path| Err(Problem::at(path, Reason::Unknown)))
 }
 
-/// Fails if the value omits a field, as JSON allows. In postcard, the next field would be read in its place.
-pub(crate) fn check_none_omitted(value: &impl Serialize) -> Result<(), Problem> {
-    value.serialize(Mode::Postcard).map(drop)
-}
-
 fn to_json(state: &impl Serialize) -> Result<Vec<u8>, Problem> {
     // The shape fails for the same reasons, and has the path.
     serde_json::to_vec(state).map_err(|error| {

@@ -34,12 +34,14 @@ pub(crate) enum Reason {
         "lacks the field `{0}` and has an unknown one; mark it `#[serde(alias)]` if it was renamed, or else `#[serde(default)]`"
     )]
     Renamed(&'static str),
-    #[error("cannot be serialized; check its `Serialize`")]
+    #[error(
+        "cannot be serialized; check its `Serialize`, and that it is no variant with `skip` or `skip_serializing`"
+    )]
     Unserializable,
     #[error("has a key that JSON cannot hold; use strings or integers as keys, or a list of pairs")]
     Key,
     #[error(
-        "would not read back as it is; avoid NaN, infinity, `Some` of a null, untagged variants that overlap, omitting a value that is not the default, integer keys and 128-bit numbers under `flatten` or `tag`, and nesting beyond 127 levels"
+        "would not read back as it is; avoid NaN, infinity, `Some` of a null, `untagged` variants that overlap, `skip_serializing`, `skip_deserializing`, a `skip_serializing_if` that omits more than the default, a `rename`, `with` or `into` for one direction, a value that `try_from` rejects, integer keys and 128-bit numbers under `flatten` or `tag`, and nesting beyond 127 levels"
     )]
     Altered,
     #[error(
@@ -50,8 +52,6 @@ pub(crate) enum Reason {
         "is not a field of the type; add `#[serde(alias)]` if it was renamed, or drop it with `Kind::version`"
     )]
     Unknown,
-    #[error("is omitted, which postcard cannot express; use a type without `skip_serializing_if`")]
-    Skipped,
 }
 
 /// `{}` shows nothing of the value, so clients may see it. `{:#}` adds map keys and serde's message, for the log.

@@ -16,8 +16,6 @@ pub(super) enum Mode {
     Digest,
     /// With all children.
     Full,
-    /// As postcard sees the value. An omitted field is an error.
-    Postcard,
 }
 
 /// What a JSON object stands for. The numbers differ between the variants of an untagged or internally tagged enum.
@@ -191,10 +189,6 @@ impl Serializer for Mode {
         serialize_u8 u8 serialize_u16 u16 serialize_u32 u32 serialize_u64 u64 serialize_u128 u128 serialize_f64 f64
     }
 
-    fn is_human_readable(&self) -> bool {
-        *self != Self::Postcard
-    }
-
     fn serialize_bool(self, value: bool) -> Result<Shape, Problem> {
         Shape::leaf("bool", [u8::from(value)])
     }
@@ -304,10 +298,6 @@ macro_rules! sequences {
             type Error = Problem;
 
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Problem> {
-                // Long lists of bytes are common in messages, and have no fields to omit.
-                if self.mode == Mode::Postcard && type_name::<T>() == type_name::<&u8>() {
-                    return Ok(());
-                }
                 let index = self.len;
                 let label = if $is_ordered { index as u64 } else { 0 };
                 self.add(label, &|| Step::Index(index), value.serialize(self.mode)).map(drop)
@@ -344,10 +334,7 @@ macro_rules! structs {
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), Problem> {
                 self.extend_layout(name.as_bytes());
-                match self.mode {
-                    Mode::Postcard => self.add_field(name, Err(Reason::Skipped.into())).map(drop),
-                    Mode::Digest | Mode::Full => Ok(()),
-                }
+                Ok(())
             }
 
             fn end(self) -> Result<Shape, Problem> {

@@ -34,4 +34,5 @@ mod starting;
 mod superseded;
 mod threads;
 mod typed;
+mod typed_transfers;
 mod upgrades;

@@ -146,6 +146,71 @@ fn a_client_asks_as_a_node_does() {
     });
 }
 
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+enum Command {
+    Ping,
+    AskBack,
+    #[serde(skip)]
+    _Local,
+    Suspend,
+    Wipe,
+}
+
+impl Message for Command {
+    type Reply = Command;
+}
+
+struct Devices(Arc<Mutex<Vec<Command>>>);
+
+impl Keeper for Devices {
+    type State = ();
+
+    async fn open(&self, _: OwnedShard) -> Result<(), AcquireError> {
+        Ok(())
+    }
+}
+
+impl Handle<Command> for Devices {
+    async fn handle(&self, (): &(), command: Command, _: &ServiceRequest) -> Command {
+        let reply = match command {
+            Command::AskBack => Command::Suspend,
+            _ => Command::Ping,
+        };
+        self.0.lock().unwrap().push(command);
+        reply
+    }
+}
+
+/// Postcard would turn `Suspend` into `Wipe`. The tests of `typed::encoding` have the other attributes.
+#[test]
+fn a_message_or_reply_that_would_arrive_as_another_is_not_sent() {
+    simulate(async {
+        let mut world = World::new(4);
+        let handled = Arc::<Mutex<Vec<Command>>>::default();
+        let service = Typed::new(Devices(handled.clone())).handles::<Command>();
+        let alone = |builder: funk::Builder| builder.bootstrap_expect(1).service(service);
+        let cluster = &world.start_with(1, Storage::memory(), alone).await.cluster;
+        let explains = |text: &str| {
+            ["`$.Suspend`", "typed::Command", "`skip`"]
+                .iter()
+                .all(|part| text.contains(part))
+        };
+
+        assert_eq!(cluster.ask("d1", Command::Ping).await, Ok(Command::Ping));
+        let error = cluster.ask("d1", Command::Suspend).await.unwrap_err();
+        assert!(
+            matches!(&error, AskError::Unsendable(text) if explains(text)),
+            "{error}"
+        );
+        let error = cluster.ask("d1", Command::AskBack).await.unwrap_err();
+        assert!(
+            error.may_be_executed() && explains(&error.to_string()),
+            "{error}"
+        );
+        assert_eq!(*handled.lock().unwrap(), [Command::Ping, Command::AskBack]);
+    });
+}
+
 /// Counts the requests that wait for a slow store.
 #[derive(Default)]
 struct Requests {
