@@ -228,6 +228,10 @@ declare_mutants! {
     LeaveEndsProposals = "leave-ends-proposals",
     /// A client allows no time for the round trip to a distant node (rule C7).
     RoundTripIgnored = "round-trip-ignored",
+    /// An owner keeps a call waiting for its shard until the call's deadline (rule C10).
+    RejectionComesLate = "rejection-comes-late",
+    /// A rejected call is sent again although no response can arrive before its deadline (rule C10).
+    LastAttemptUnanswered = "last-attempt-unanswered",
     /// A fence that fails immediately doubles the next one's timeout, as if the leader were slow (rule C5).
     RefusalsLengthenFenceWait = "refusals-lengthen-fence-wait",
     /// A node waits for the response to a fence although its term has ended (rule C5).

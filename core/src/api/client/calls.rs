@@ -1,8 +1,9 @@
 //! A client's retry loop: it tries one node after another until it has a response or the deadline passes.
 //!
 //! The client is the origin of its calls, as a node is of its own: it assigns the call id, and names the shard epoch that
-//! each attempt is for. Rules C1 to C7 in `docs/internals/protocol.md` apply.
+//! each attempt is for. Rules C1 to C7 and C10 in `docs/internals/protocol.md` apply.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,9 @@ use super::servers::{Reach, Servers};
 use crate::node::routing::clients::{
     ClientRequest, ClientResponse, ClientTicket, MAX_CALL_DURATION, TimedResponse,
 };
-use crate::node::routing::{CallId, SERVICE_REGISTRATION_TIMEOUT, query_clock};
+use crate::node::routing::{
+    CallId, RESPONSE_MARGIN, SERVICE_REGISTRATION_TIMEOUT, query_clock, replace_reason,
+};
 use crate::node::rpc::observe::KnownMap;
 use crate::telemetry::spans::CallStats;
 use crate::testing::mutants::{Mutant, mutated};
@@ -173,13 +176,18 @@ impl Shared {
         let mut slice =
             (timeout / (2 * count)).clamp(ATTEMPT_TIMEOUT_BOUNDS.0, ATTEMPT_TIMEOUT_BOUNDS.1);
         let mut backoff = MIN_BACKOFF;
-        let mut waited_for = None;
+        let mut waited_for = Cow::Borrowed("");
+        let mut was_rejected = false;
         // By address: why the node was not reached, and the longest timeout that it was given.
         let mut obstacles: BTreeMap<SocketAddr, (NotSent, Duration)> = BTreeMap::new();
         let mut addr = self.first_for(&request.target);
         loop {
             let time_left = delivery.until.since(self.environment.now());
             if time_left.is_zero() {
+                break;
+            }
+            if std::mem::take(&mut was_rejected) && time_left < self.time_for_rejection(timeout) {
+                self.environment.sleep_until(delivery.until).await;
                 break;
             }
             stats.record_attempt(&self.environment);
@@ -198,7 +206,8 @@ impl Shared {
                     self.servers().responded(addr, self.environment.now());
                     delivery.maybe_executed = maybe_executed.or(delivery.maybe_executed);
                     delivery.is_map_old = true;
-                    waited_for = Some("a newer shard map".to_owned());
+                    was_rejected = delivery.maybe_executed.is_none();
+                    replace_reason(&mut waited_for, "a newer shard map".into());
                     // The same node has the newer map.
                     self.backoff(&mut backoff, &delivery).await;
                     continue;
@@ -221,7 +230,8 @@ impl Shared {
                     obstacles.remove(&addr);
                     self.servers().responded(addr, self.environment.now());
                     self.servers().demote(addr);
-                    waited_for = Some(reason);
+                    was_rejected = delivery.maybe_executed.is_none();
+                    replace_reason(&mut waited_for, reason.into());
                 }
                 Attempt::NotReached(reason) => {
                     let had = obstacles
@@ -251,7 +261,7 @@ impl Shared {
                     // Rule C6.
                     ticket = self.caller.begin();
                     delivery.id = ticket.id();
-                    waited_for = Some(error.to_string());
+                    replace_reason(&mut waited_for, error.to_string().into());
                     self.environment.sleep(MAX_BACKOFF).await;
                     continue;
                 }
@@ -279,6 +289,7 @@ impl Shared {
         let reasons: Vec<_> = reasons
             .map(|(&addr, (reason, had))| reason.describe(addr, *had))
             .collect();
+        let waited_for = (!waited_for.is_empty()).then(|| waited_for.into_owned());
         Err(match (delivery.maybe_executed, waited_for) {
             (Some(maybe_executed), _) => CallError::Ambiguous(format!(
                 "{}; no other attempt got a response before the deadline",
@@ -314,6 +325,40 @@ impl Shared {
 
     fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
+    }
+
+    /// Rule C10: the remaining time that another attempt needs, so that its rejection arrives even if it is forwarded.
+    ///
+    /// Both parts are capped by the call's `timeout`. Otherwise a short call would get no retry, and one slow measurement would end calls early.
+    fn time_for_rejection(&self, timeout: Duration) -> Duration {
+        match mutated(Mutant::LastAttemptUnanswered) {
+            true => Duration::ZERO,
+            false => {
+                (3 * RESPONSE_MARGIN).min(timeout / 2) + (6 * self.round_trip()).min(timeout / 4)
+            }
+        }
+    }
+
+    /// How long to wait for the response to an attempt that names its epoch.
+    fn response_timeout(&self, delivery: &Delivery<'_>, slice: Duration) -> Duration {
+        if delivery.request.idempotent || mutated(Mutant::RoundTripIgnored) {
+            return slice;
+        }
+        // The node may use nearly all of the slice. A response that is abandoned in flight cannot be fetched again if the
+        // shard moves meanwhile (rule C7).
+        let time_left = delivery.until.since(self.environment.now());
+        (slice + self.round_trip()).min(time_left / 2).max(slice)
+    }
+
+    /// How long the node may take for such an attempt. The rest of the response's timeout is for the way there and back (rule C10).
+    fn node_timeout(&self, delivery: &Delivery<'_>, slice: Duration) -> Duration {
+        let longest = slice.mul_f64(SERVER_SHARE);
+        if mutated(Mutant::RoundTripIgnored) {
+            return longest;
+        }
+        let way = self.round_trip() + RESPONSE_MARGIN;
+        let timeout = self.response_timeout(delivery, slice).saturating_sub(way);
+        timeout.clamp(slice / 2, longest)
     }
 
     async fn backoff(&self, backoff: &mut Duration, delivery: &Delivery<'_>) {
@@ -358,14 +403,9 @@ impl Shared {
             None => return Some(Attempt::NotReached(NotSent::Deadline)),
         };
         let target_epoch = prepared.target_epoch;
-        let time_left = delivery.until.since(self.environment.now());
         let response_timeout = match target_epoch {
-            _ if delivery.request.idempotent => slice,
-            None => time_left,
-            Some(_) if mutated(Mutant::RoundTripIgnored) => slice,
-            // The node may use nearly all of the slice. A response that is abandoned in flight cannot be fetched again if the
-            // shard moves meanwhile (rule C7).
-            Some(_) => (slice + self.round_trip()).min(time_left / 2).max(slice),
+            None if !delivery.request.idempotent => delivery.until.since(self.environment.now()),
+            _ => self.response_timeout(delivery, slice),
         };
         let maybe_executed = |reason: String| MaybeExecuted {
             target_epoch,
@@ -453,7 +493,7 @@ impl Shared {
                 until,
                 left_us: delivery.until.since(now).as_micros() as u64,
             };
-            let timeout = slice.mul_f64(SERVER_SHARE);
+            let timeout = self.node_timeout(delivery, slice);
             let message = (
                 ClientRequest::new(request, timeout),
                 ticket,

@@ -179,19 +179,21 @@ async fn deliver_for_client(
     ticket: &ClientTicket,
 ) -> ClientResponse {
     let now = node.environment.now();
+    let until = ticket.until.min(now + MAX_CALL_DURATION);
+    let timeout = request.deadline.min(until.since(now));
     let delivery = Delivery {
         request,
         caller,
-        until: ticket.until.min(now + MAX_CALL_DURATION),
+        until,
         client: Some(ClientCall {
             id: ticket.id,
             cluster: ticket.cluster,
             epoch: ticket.epoch,
             map: ticket.map,
             left: Duration::from_micros(ticket.left_us).min(MAX_CALL_DURATION),
+            respond_by: now + timeout,
         }),
     };
-    let timeout = request.deadline.min(delivery.until.since(now));
     let mut progress = Progress::new(now);
     let delivered = deliver(node, &delivery, &mut progress);
     let delivered = node.environment.timeout(timeout, delivered).await;

@@ -1,5 +1,6 @@
 //! The owner's side of a call: waits for the shard if it is about to be served, runs the service, and responds.
 
+use std::borrow::Cow;
 use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -33,6 +34,10 @@ use crate::wire::{Encoded, decode, decode_shared, encode};
 /// How long a call waits for a shard that this node is about to serve. Short, because if this node dies meanwhile, the caller
 /// cannot know that the call did not execute.
 const SHARD_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// That wait also takes at most one part in this many of the call's remaining time, so that the rejection arrives in time (rule C10).
+const SHARD_WAIT_SHARE: u32 = 8;
+/// Part of the reason of each call that waits for a shard whose `acquire` hook fails.
+const ACQUIRE_FAILS: &str = "to be acquired, which fails";
 
 /// Serves one call from a peer. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Encoded> {
@@ -137,7 +142,11 @@ async fn enter(
             }
         }
     };
-    let timeout = SHARD_WAIT_TIMEOUT.min(until.since(node.environment.now()));
+    let left = until.since(node.environment.now());
+    let timeout = SHARD_WAIT_TIMEOUT.min(match mutated(Mutant::RejectionComesLate) {
+        true => left,
+        false => left / SHARD_WAIT_SHARE,
+    });
     let waited = node.environment.timeout(timeout, wait).await;
     waited.unwrap_or_else(|| {
         let reason = acquire_failure(node, request.shard);
@@ -148,9 +157,18 @@ async fn enter(
 /// Why this node cannot acquire the shard, worded as what the call is waiting for.
 pub(super) fn acquire_failure(node: &Node, shard: ShardId) -> Option<String> {
     let reason = node.unacquired.reason(shard)?;
-    Some(format!(
-        "shard {shard} to be acquired, which fails: {reason}"
-    ))
+    Some(format!("shard {shard} {ACQUIRE_FAILS}: {reason}"))
+}
+
+/// Replaces what a call is waiting for. A hook's failure stays in the text, because it is usually the cause of the later waits.
+pub(crate) fn replace_reason(reason: &mut Cow<'static, str>, next: Cow<'static, str>) {
+    const EARLIER: &str = ", and earlier for ";
+    *reason = if reason.contains(ACQUIRE_FAILS) && !next.contains(ACQUIRE_FAILS) {
+        let failure = reason.split_once(EARLIER).map_or(&**reason, |(_, it)| it);
+        format!("{next}{EARLIER}{failure}").into()
+    } else {
+        next
+    };
 }
 
 /// A request for a service, local or remote.

@@ -13,3 +13,6 @@ pub(crate) const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a call that cannot be repeated waits for an owner that seems dead (rule C7). If the owner has only paused, its rejection
 /// lets the call go to the next owner.
 pub(super) const SILENT_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How much longer than the last one a response may take, and still arrive before its caller gives up (rule C10).
+pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_millis(20);

@@ -12,3 +12,4 @@ mod quic;
 mod relays;
 mod runner;
 mod typed;
+mod unserved;

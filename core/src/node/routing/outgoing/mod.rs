@@ -1,7 +1,7 @@
 //! The caller's side: finds the owner, sends the call, and retries as the shard moves, until the deadline.
 //!
 //! All attempts of a call share one id, and each is sent for one epoch of the shard. While that epoch is current, a retry
-//! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 in `docs/internals/protocol.md`.
+//! fetches a lost response. Once it has passed, no attempt sent for it can execute. See rules C1 to C7 and C10 in `docs/internals/protocol.md`.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -13,10 +13,10 @@ use tracing::Instrument;
 
 use super::call_ids::{CallId, CallSlot};
 use super::clocks::latest_after;
-use super::incoming::{ServiceCall, acquire_failure, execute, execute_once};
+use super::incoming::{ServiceCall, acquire_failure, execute, execute_once, replace_reason};
 use super::links::{self, CHECK_AFTER};
 use super::messages::{CallRequest, CallResponse, CallTicket};
-use super::timeouts::SERVICE_REGISTRATION_TIMEOUT;
+use super::timeouts::{RESPONSE_MARGIN, SERVICE_REGISTRATION_TIMEOUT};
 use crate::api::guard::ShardGuard;
 use crate::node::Node;
 use crate::runtime::SpawnOnDrop;
@@ -39,6 +39,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 /// Backoff during a hand-over. Long, because thousands of calls may be waiting, and the next map wakes them anyway.
 const HAND_OVER_BACKOFF: Duration = Duration::from_millis(500);
+/// A rejection that took longer was held up by a pause or a cut, and says little about the next one (rule C10).
+const MAX_REJECTION_TIME: Duration = Duration::from_millis(250);
 
 /// A call that this node delivers.
 pub(super) struct Delivery<'a> {
@@ -51,6 +53,14 @@ pub(super) struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
+    /// Rule C10: whether the response to another attempt might come too late, after a rejection that took `took`.
+    fn is_too_late(&self, now: Time, took: Duration) -> bool {
+        let took = took.min(MAX_REJECTION_TIME);
+        let end = self.client.map_or(self.until, |client| client.respond_by);
+        end.since(now) < took + RESPONSE_MARGIN.max(took / 4)
+            && !mutated(Mutant::LastAttemptUnanswered)
+    }
+
     fn context(&self) -> Context {
         Context {
             caller: self.caller.clone(),
@@ -69,6 +79,8 @@ pub(super) struct ClientCall {
     pub(super) map: LogIndex,
     /// The time left until the client's deadline.
     pub(super) left: Duration,
+    /// When this node responds at the latest. The client then tries another.
+    pub(super) respond_by: Time,
 }
 
 /// The state of a call across its attempts.
@@ -78,6 +90,8 @@ pub(super) struct Progress {
     pub(super) is_sent: bool,
     /// Set if an earlier attempt may have executed.
     pub(super) maybe_executed: Option<MaybeExecuted>,
+    /// When the latest attempt began, or the one before it if that was redirected.
+    attempt_begun: Time,
     /// The call's id, allocated when it is first sent to another node.
     slot: Option<CallSlot>,
     /// Until when to wait for the service to be registered. Set when an owner first reports it missing.
@@ -107,6 +121,8 @@ enum Attempt {
     Wait(Cow<'static, str>),
     /// Not executed: the owner does not serve the shard now.
     NotServing,
+    /// Not executed: it arrived after the deadline that it named.
+    Late,
     /// Not executed: a newer map than ours names this owner.
     Redirect(Owner),
     /// Not executed: the owner has no such service. No attempt with this id will execute under this epoch.
@@ -149,6 +165,7 @@ impl Progress {
             waited_for: "a shard map".into(),
             is_sent: false,
             maybe_executed: None,
+            attempt_begun: now,
             slot: None,
             service_until: None,
             stats: CallStats::begin(now),
@@ -266,8 +283,9 @@ pub(super) async fn deliver(
         progress.is_sent = false;
         progress.stats.record_attempt(&node.environment);
         let attempt = attempt(node, delivery, progress, redirect.take()).await;
-        progress.is_sent = false;
-        progress.waited_for = match attempt {
+        let was_rejected = std::mem::take(&mut progress.is_sent)
+            && matches!(attempt, Attempt::Wait(_) | Attempt::NotServing);
+        let waits_for = match attempt {
             // While an earlier attempt's outcome is unknown, a retryable error must not end the call.
             Attempt::Done(Err(error))
                 if progress.maybe_executed.is_some() && error.is_retryable() =>
@@ -289,6 +307,7 @@ pub(super) async fn deliver(
                 "an owner that responds".into()
             }
             Attempt::Wait(reason) => reason,
+            Attempt::Late => "the owner, which received the call too late".into(),
             Attempt::NoSuchService(owner) => {
                 let service = &delivery.request.service;
                 if progress.record_missing_service(delivery, node.environment.now()) {
@@ -307,6 +326,8 @@ pub(super) async fn deliver(
                 "the shard to be served".into()
             }
         };
+        replace_reason(&mut progress.waited_for, waits_for);
+        let took = node.environment.now().since(progress.attempt_begun);
         if redirect.is_some() {
             // Follow one redirect at once. A second in a row backs off like any other retry.
             if std::mem::replace(&mut backoff, MAX_BACKOFF) != MAX_BACKOFF {
@@ -328,6 +349,17 @@ pub(super) async fn deliver(
         } else {
             (backoff * 2).min(MAX_BACKOFF)
         };
+        progress.attempt_begun = node.environment.now();
+        if was_rejected
+            && progress.maybe_executed.is_none()
+            && delivery.is_too_late(progress.attempt_begun, took)
+        {
+            if delivery.client.is_none() {
+                node.environment.sleep_until(delivery.until).await;
+            }
+            let waited_for = progress.waited_for.to_string();
+            return Delivered::Result(Err(CallError::Deadline { waited_for }));
+        }
     }
 }
 
@@ -589,6 +621,6 @@ fn interpret(owner: Owner, shard: ShardId, response: CallResponse) -> Attempt {
             Attempt::Done(Err(CallError::Deadline { waited_for }))
         }
         // Rule C4: our reading of the owner's clock may have been delayed, and this response has brought a new one.
-        CallResponse::Ended => Attempt::wait("the owner, which received the call too late"),
+        CallResponse::Ended => Attempt::Late,
     }
 }
