@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use axum::serve::ListenerExt;
 use axum::{Router, extract::Path, extract::State, http::StatusCode, routing::get};
-use funk::{Cluster, FencedDir, FencedError, NodeId};
+use funk::{Cluster, FencedDir, FencedError, NodeId, Storage};
 use funk_http::{Shard, ShardLayer, key};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use tower::Layer;
@@ -34,6 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let transport = QuicTransport::bind(address(n), credentials, QuicConfig::default())?;
     let cluster = Cluster::builder("shop", &name)
         .transport(transport)
+        .storage(Storage::dir(format!("data/shop-{name}")))
         .seeds([address(1), address(2), address(3)])
         .bootstrap_expect(u16::from(n == 1)) // The first node forms the cluster, the others join it.
         .start()

@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::any;
 use axum::serve::ListenerExt;
-use funk::{Cluster, NodeId};
+use funk::{Cluster, NodeId, Storage};
 use funk_http::{Shard, ShardLayer, Sharded, key};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use tokio::sync::broadcast;
@@ -88,6 +88,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let transport = QuicTransport::bind(address(n), credentials, QuicConfig::default())?;
     let cluster = Cluster::builder("chat", &name)
         .transport(transport)
+        .storage(Storage::dir(format!("data/chat-{name}")))
         .seeds([address(1), address(2), address(3)])
         .bootstrap_expect(u16::from(n == 1)) // The first node forms the cluster, the others join it.
         .start()

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::serve::ListenerExt;
-use funk::{Cluster, NodeId};
+use funk::{Cluster, NodeId, Storage};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 
 #[tokio::main]
@@ -14,6 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let transport = QuicTransport::bind(address(n), credentials, QuicConfig::default())?;
     let cluster = Cluster::builder("meters", &name)
         .transport(transport)
+        .storage(Storage::dir(format!("data/meters-{name}")))
         .seeds([address(1), address(2), address(3)])
         .bootstrap_expect(u16::from(n == 1)) // The first node forms the cluster, the others join it.
         .start()

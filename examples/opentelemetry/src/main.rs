@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use funk::{Cluster, NodeId, Request};
+use funk::{Cluster, NodeId, Request, Storage};
 use funk_example_opentelemetry::{HandOn, export_to};
 use funk_quic::{Authority, QuicConfig, QuicTransport};
 use opentelemetry_otlp::SpanExporter;
@@ -30,6 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Cluster::builder("traced", &name)
         .transport(transport)
         .service(HandOn)
+        .storage(Storage::dir(format!("data/traced-{name}")))
         .seeds([address(1), address(2), address(3)])
         .bootstrap_expect(u16::from(n == 1)) // The first node forms the cluster, the others join it.
         .start()
