@@ -450,8 +450,15 @@ FULL = [
     full(
         "app",
         "`sim::check` finds ten planted bugs in a few seeds each, and 300 seeds hold without them",
-        f"{TESTS} --count 4 --test cluster -- --ignored --nocapture --test-threads 1 planted_bugs::long_",
+        f"{TESTS} --count 4 --test cluster -- --ignored --nocapture --test-threads 1 --skip invoices:: planted_bugs::long_",
         load=Load.PROCESSOR, after=("build",), tests=("funk-cluster",),
+    ),
+    full(
+        "service",
+        "`sim::check_service` finds eight planted bugs in a few seeds each; 300 seeds hold without them, and for the example of `Runner`",
+        f"""{TESTS} --count 2 --test cluster -- --ignored --nocapture --test-threads 1 invoices::planted_bugs::long_
+        {TESTS} --count 1 --test simulated -- --ignored --nocapture programs::long_""",
+        load=Load.PROCESSOR, after=("build",), tests=("funk-cluster", "funk-core-tests"),
     ),
     full(
         "proxy",

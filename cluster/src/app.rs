@@ -109,8 +109,11 @@ impl App {
     }
 
     /// Returns what to add to the node before it starts, what makes its HTTP service afterwards, and its entities.
+    ///
+    /// `inspect` sees the routes when that service is made.
     pub(crate) fn into_parts(
         self,
+        inspect: impl FnOnce(&Router),
     ) -> (
         impl FnOnce(Builder) -> Builder,
         impl FnOnce(&Cluster) -> Sharded,
@@ -123,8 +126,7 @@ impl App {
             move |cluster: &Cluster| {
                 // Without `with_state`, axum builds a handler's route again for each request.
                 let routes: Router = (self.routes)(cluster.clone()).with_state(());
-                #[cfg(feature = "simulation")]
-                crate::sim::routes::declare(&routes);
+                inspect(&routes);
                 served.behind((self.layer)(cluster.clone()), routes)
             },
             entities,

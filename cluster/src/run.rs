@@ -69,7 +69,7 @@ impl App {
         let web = Web::bind("FUNK_NODE_HTTP", &settings.probes, settings.probe_hosts).await?;
         let node = settings.node.prepare()?;
         let timeout = node.shutdown_timeout();
-        let (describe, service, _) = self.into_parts();
+        let (describe, service, _) = self.into_parts(|_| ());
         let cluster = node.start(describe).await?;
         let environment = Environment::current();
         let events = environment.spawn(report(cluster.events()));

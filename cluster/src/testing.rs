@@ -52,7 +52,7 @@ impl App {
             panics: Recorder::new(|| Some(NODE.to_owned())),
         };
         let start = async {
-            let (describe, service, _) = self.into_parts();
+            let (describe, service, _) = self.into_parts(|_| ());
             let node = Cluster::builder("test", NODE).transport(MemoryNetwork::new().transport());
             // Fewer heartbeats make simulated time cheaper.
             let node = describe(node.shards(SHARDS).timing(Timing::wan()));

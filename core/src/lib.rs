@@ -65,7 +65,7 @@
 //!             .transport(transport)
 //!             .seeds(seeds.clone())
 //!             .bootstrap_expect(3)
-//!             .service(Greeter);
+//!             .service(Greeter); // Nodes in separate processes also need `.storage(Storage::dir(path))`.
 //!         nodes.push(builder.start().await?);
 //!     }
 //!     for node in &nodes {
@@ -165,6 +165,7 @@ pub use api::liveness::{LivenessChange, LivenessChecker};
 pub use api::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
 #[cfg(feature = "signal")]
 pub use api::signals::Signals;
+pub use api::waiting::Leadership;
 pub use node::Ending;
 pub use node::rpc::cordon::CordonError;
 pub use node::rpc::weights::WeightsError;

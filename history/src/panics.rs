@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::panic::PanicHookInfo;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError, Weak};
 
 /// Precedes the source location in the description of a panic.
 pub const LOCATION_PREFIX: &str = "\n  at ";
@@ -24,7 +24,19 @@ pub struct Recorder(Arc<Shared>);
 
 struct Shared {
     running_node: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    listener: OnceLock<Listener>,
     state: Mutex<State>,
+}
+
+type Listener = Box<dyn Fn(&Panic) + Send + Sync>;
+
+/// A panic that has not begun to unwind yet.
+#[derive(Clone, Debug)]
+pub struct Panic {
+    /// Its node, its message and its location.
+    pub description: String,
+    /// Whether the recorder ignores it.
+    pub is_allowed: bool,
 }
 
 #[derive(Default, Debug)]
@@ -56,6 +68,7 @@ impl Recorder {
         });
         let shared = Arc::new(Shared {
             running_node: Box::new(running_node),
+            listener: OnceLock::new(),
             state: Mutex::default(),
         });
         RECORDERS.with_borrow_mut(|recorders| {
@@ -71,6 +84,13 @@ impl Recorder {
         let mut watchers = WATCHERS.lock().unwrap_or_else(PoisonError::into_inner);
         watchers.retain(|watcher| watcher.strong_count() > 0);
         watchers.push(Arc::downgrade(&self.0));
+        self
+    }
+
+    /// Calls `listener` from the panic hook, for each panic that `running_node` claims. It must not panic.
+    #[must_use]
+    pub fn with_listener(self, listener: impl Fn(&Panic) + Send + Sync + 'static) -> Self {
+        _ = self.0.listener.set(Box::new(listener));
         self
     }
 
@@ -106,11 +126,16 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, node: &str, message: &str, location: &str) {
+    fn add(&self, node: &str, message: &str, location: &str) -> Panic {
         let mut state = self.state();
-        if state.first.is_none() && !state.allows(message) {
-            state.first = Some(format!("a task of {node} panicked: {message}{location}"));
+        let panic = Panic {
+            description: format!("a task of {node} panicked: {message}{location}"),
+            is_allowed: state.allows(message),
+        };
+        if state.first.is_none() && !panic.is_allowed {
+            state.first = Some(panic.description.clone());
         }
+        panic
     }
 }
 
@@ -140,7 +165,10 @@ fn record(panic: &PanicHookInfo<'_>) -> bool {
     let mut is_recorded = false;
     for recorder in &recorders {
         if let Some(node) = (recorder.running_node)() {
-            recorder.add(&node, message, &location);
+            let panic = recorder.add(&node, message, &location);
+            if let Some(listener) = recorder.listener.get() {
+                listener(&panic);
+            }
             is_recorded = true;
         }
     }

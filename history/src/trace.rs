@@ -1,11 +1,12 @@
 //! What a program's handlers do, reported to a simulation on the same thread. This is not public API.
 //!
-//! The entities report, and the simulator observes. Neither crate depends on the other, so they meet here. Without an observer, a
-//! handler costs one read of a thread-local variable.
+//! The core and the entities report, and the simulator observes. They do not depend on the simulator, so they meet it here. Without an
+//! observer, a handler costs one read of a thread-local variable.
 
 use std::cell::Cell;
 use std::fmt;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 thread_local! {
@@ -23,6 +24,10 @@ pub trait Observer {
     fn begin(&self, activity: Activity) -> u64;
     /// An activity has reached a stage.
     fn reach(&self, activity: u64, stage: Stage) -> Option<Hold>;
+    /// The code that runs from now on belongs to this activity, or to none if it is 0. Returns the previous one.
+    fn switch_to(&self, activity: u64) -> u64;
+    /// A call has ended for its caller.
+    fn called(&self, key: String, outcome: Called);
 }
 
 /// What makes a handler run.
@@ -44,19 +49,30 @@ pub enum Source {
     Step,
     /// A job's transaction.
     Update,
+    /// A call of a service on the core.
+    Service,
+    /// A hook of such a service, or a method of its replicated state.
+    Hook,
+    /// An entry that the program proposes.
+    Proposal,
+    /// A write to the mock of an outside store.
+    Write,
 }
 
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Route => "route",
-            Self::Call => "call",
+            Self::Call | Self::Service => "call",
             Self::Message => "message",
             Self::Timer => "timer",
             Self::Job => "job",
             Self::FailedJob => "failure of job",
             Self::Step => "step",
             Self::Update => "update",
+            Self::Hook => "hook",
+            Self::Proposal => "proposal",
+            Self::Write => "write",
         })
     }
 }
@@ -66,7 +82,7 @@ impl fmt::Display for Source {
 pub struct Handler {
     /// What makes it run.
     pub source: Source,
-    /// The kind of its entities. A route has none.
+    /// The kind of its entities, or the name of its service. A route has none.
     pub kind: String,
     /// Its name. A handler that is declared for all names has none.
     pub name: String,
@@ -89,6 +105,8 @@ impl Handler {
             handler: self,
             key,
             attempt,
+            shards: Vec::new(),
+            detail: String::new(),
         }
     }
 }
@@ -102,12 +120,27 @@ pub struct Activity {
     pub key: String,
     /// Counted from 1.
     pub attempt: u32,
+    /// The shards that it concerns, each with its fencing token if it has one.
+    pub shards: Vec<(u32, Option<u64>)>,
+    /// What else the timeline says about its begin.
+    pub detail: String,
+}
+
+/// How a call has ended for its caller.
+#[derive(Clone, Debug)]
+pub enum Called {
+    /// This node has answered it.
+    Answered(String),
+    /// It has failed with this error.
+    Failed(String),
 }
 
 /// How far an activity has come.
 #[derive(Clone, Debug)]
 pub enum Stage {
-    /// The program's code has returned, and its result is about to be committed.
+    /// The program's hook is about to run.
+    Entered,
+    /// The program's code has returned, and its result is about to be committed or sent.
     Returned,
     /// This content is queued for the commit.
     Writes(String),
@@ -133,6 +166,21 @@ pub fn declare(handlers: impl FnOnce() -> Vec<Handler>) {
             .into_iter()
             .for_each(|handler| observer.declare(handler));
     }
+}
+
+/// Tells the observer, if there is one, how a call has ended for its caller.
+#[inline]
+pub fn called(describe: impl FnOnce() -> (String, Called)) {
+    if let Some(observer) = OBSERVER.get() {
+        let (key, outcome) = describe();
+        observer.called(key, outcome);
+    }
+}
+
+/// Whether this thread has an observer.
+#[inline]
+pub fn is_observed() -> bool {
+    OBSERVER.get().is_some()
 }
 
 /// Reports the stages of one activity. It is empty without an observer, and then calls none of its arguments.
@@ -172,6 +220,24 @@ impl Trace {
         if let Some(hold) = self.report(stage) {
             hold.await;
         }
+    }
+
+    /// Runs a future as part of this activity, so that its notes and writes get the activity's key.
+    pub async fn scope<F: Future>(&self, future: F) -> F::Output {
+        struct Restore(&'static dyn Observer, u64);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                self.0.switch_to(self.1);
+            }
+        }
+        let mut future = pin!(future);
+        poll_fn(|cx| {
+            let observed = self.0.as_ref().zip(OBSERVER.get());
+            let _restore =
+                observed.map(|(own, observer)| Restore(observer, observer.switch_to(own.0)));
+            future.as_mut().poll(cx)
+        })
+        .await
     }
 
     #[inline]

@@ -11,17 +11,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use funk::ids::{BootId, NodeId};
+use funk::internal::StorageChoice;
 use funk::runtime::Environment;
 use funk::store::files::Files;
 use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::time::Time;
-use funk::{Builder, Client, Cluster, Notice, StartError, Storage};
+use funk::{Builder, Client, Cluster, Event, Notice, Role, StartError, Storage};
 use tokio::sync::mpsc;
 
 use crate::failure::{Failure, Result};
 use crate::faults::InForce;
 use crate::network::scramble;
-use crate::runner::{Topic, recording};
+use crate::random::Random;
+use crate::runner::{Topic, elected, recording};
 use crate::simulation::{
     Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig, as_killed,
 };
@@ -92,7 +94,7 @@ type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 /// use funk_sim::{Disk, SimCluster, SimulationConfig};
 ///
 /// let mut sim = SimCluster::new(&SimulationConfig::new(7), |builder, _node| {
-///     builder.bootstrap_expect(3).shards(16) // and .service(..), .state(..)
+///     builder.bootstrap_expect(3).shards(16).storage(funk::Storage::dir("data")) // and .service(..), .state(..)
 /// });
 /// let nodes = sim.start_many(3);
 /// assert!(sim.run_until_operational(Duration::from_secs(10))?);
@@ -129,6 +131,8 @@ pub struct SimCluster {
 struct Program {
     describe: Describe,
     start_hooks: RefCell<Vec<StartHook>>,
+    /// The storage that each node's latest start has chosen.
+    storage: RefCell<BTreeMap<NodeId, StorageChoice>>,
 }
 
 /// A node: what outlives its runs.
@@ -180,8 +184,10 @@ impl fmt::Debug for SimCluster {
 
 impl SimCluster {
     /// Creates a cluster without nodes. `describe` is called for every start of every node, to complete its builder with the
-    /// service, the state and the number of nodes that form the cluster. Name, transport, seeds, store and boot id are
-    /// already set.
+    /// service, the state and the number of nodes that form the cluster. Name, transport, seeds and boot id are already set.
+    ///
+    /// Set the storage as the program does. [`Storage::dir`] becomes the node's simulated disk, whatever its path. A node without
+    /// that setting gets the disk too, although its log would be in memory in production: a test with faults warns of that.
     pub fn new(
         config: &SimulationConfig,
         describe: impl Fn(Builder, &SimNode) -> Builder + 'static,
@@ -193,6 +199,7 @@ impl SimCluster {
             program: Rc::new(Program {
                 describe: Box::new(describe),
                 start_hooks: RefCell::default(),
+                storage: RefCell::default(),
             }),
             seeds: Rc::default(),
             nodes: BTreeMap::new(),
@@ -458,7 +465,7 @@ impl SimCluster {
     pub fn leader(&self) -> Option<NodeId> {
         let leads = |name: &&NodeId| {
             let handle = self.handle(name)?;
-            (handle.role() == funk::Role::Leader).then(|| (handle.term(), (*name).clone()))
+            (handle.role() == Role::Leader).then(|| (handle.term(), (*name).clone()))
         };
         let newest = self.nodes.keys().filter_map(|name| leads(&name)).max();
         newest.map(|(_, name)| name)
@@ -514,6 +521,11 @@ impl SimCluster {
         if let Some(slot) = self.nodes.get(node) {
             slot.disk.slow_down(LONGEST_RUN);
         }
+    }
+
+    /// Where the program of a node has chosen to keep its log.
+    pub(crate) fn storage_choice(&self, node: &NodeId) -> Option<StorageChoice> {
+        self.program.storage.borrow().get(node).copied()
     }
 
     /// Makes each fsync of a node take so much longer than its options say.
@@ -608,6 +620,12 @@ fn place(host: &NodeId) -> String {
     format!("{host}:{NODE_PORT}")
 }
 
+/// Under a `Runner`, three seeds in four take a snapshot every few entries. No run writes enough entries for the default.
+fn snapshot_interval() -> Option<u64> {
+    let seed = recording::with(|run| run.is_one_of_many.then_some(run.seed))??;
+    (seed % 4 != 3).then(|| Random::new(seed ^ 0x54a9).between(4, 16))
+}
+
 /// One run of a node: until it leaves or stops, or its power is cut.
 async fn live(
     node: SimNode,
@@ -627,9 +645,14 @@ async fn live(
         .transport(transport)
         .seeds(addresses)
         .seed_names(names.iter().map(place))
-        .storage(lock(&storage).clone())
         .boot_id(BootId(node.run));
-    let cluster = match (program.describe)(builder, &node).start().await {
+    let mut builder = (program.describe)(builder, &node);
+    let simulated = builder.simulate(lock(&storage).clone(), snapshot_interval());
+    program
+        .storage
+        .borrow_mut()
+        .insert(node.name.clone(), simulated.storage);
+    let cluster = match builder.start().await {
         Ok(cluster) => cluster,
         Err(error @ (StartError::Storage(_) | StartError::Raft(_))) => {
             return Ok(End::Refused(error.to_string()));
@@ -655,7 +678,12 @@ async fn live(
                 None => break,
             },
             notice = events.next() => match notice {
-                Some(Notice::Event(event)) => recording::note_about(Topic::Cluster, event),
+                Some(Notice::Event(event)) => {
+                    recording::note_about(Topic::Cluster, &event);
+                    if simulated.is_traced && matches!(event, Event::RoleChanged { to: Role::Leader, .. }) {
+                        elected();
+                    }
+                }
                 Some(Notice::Missed(_)) => {}
                 None => break,
             },

@@ -261,6 +261,20 @@ impl Faults {
         }
     }
 
+    /// Gives most seeds a `step-down`. It comes late, so that no crash follows.
+    pub(crate) fn add_step_down(&mut self, seed: u64, span: Duration) {
+        let (mut random, millis) = (Random::new(seed ^ 0x1ead), span.as_millis() as u64);
+        if millis > 0 && random.chance(0.8) {
+            self.list.push(Fault {
+                kind: Kind::StepDown,
+                nodes: Vec::new(),
+                at: Duration::from_millis(random.between(millis / 2, millis)),
+                duration: Duration::ZERO,
+                target: None,
+            });
+        }
+    }
+
     /// Gives some seeds wrong clocks, moves of shards, and a slow or a full disk.
     pub(crate) fn add_machine_faults(&mut self, seed: u64, nodes: &[NodeId], span: Duration) {
         if span.is_zero() {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::ids::{Instance, NodeId};
+use funk::internal::StorageChoice;
 
 use crate::cluster::{Disk, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};
-use crate::runner::{Standalone, note_fault, recording};
+use crate::runner::{Standalone, note_fault, recording, warn};
 
 const SLOW_FSYNC: Duration = Duration::from_millis(100);
 /// A full disk has this size and this free space. That is below the reserve of the entities, and enough for the log.
@@ -20,6 +21,11 @@ const FULL_DISK_RECOVERY: Duration = Duration::from_secs(3);
 /// How long one attempt may take to drain a node, or to undo that.
 const CORDON_TIMEOUT: Duration = Duration::from_millis(200);
 
+const LOG_IN_MEMORY: &str = "the nodes keep their logs in memory, so the cluster has no leader any more once a majority restarts within a short time; \
+                             set `Builder::storage` to `Storage::dir`";
+const STORAGE_UNSET: &str = "the program sets no storage, and its simulated nodes have disks. In production their logs would be in memory, and \
+                             restarts could end the cluster; set `Builder::storage` as in production";
+
 /// What the faults so far have left to undo.
 #[derive(Default)]
 pub(crate) struct InForce {
@@ -29,6 +35,8 @@ pub(crate) struct InForce {
     clock_errors: BTreeMap<NodeId, Duration>,
     /// The moves and the faults of disks.
     lasting: Vec<(Kind, NodeId)>,
+    /// The runs of nodes that were told to leave, and may not have ended yet.
+    leaving: Vec<Instance>,
     pub(crate) standalone: Option<Standalone>,
 }
 
@@ -64,7 +72,7 @@ impl SimCluster {
     /// }
     ///
     /// let mut sim = SimCluster::new(&SimulationConfig::new(1), |builder, _node| {
-    ///     builder.bootstrap_expect(3).shards(16).service(Counts::default())
+    ///     builder.bootstrap_expect(3).shards(16).storage(funk::Storage::dir("data")).service(Counts::default())
     /// });
     /// sim.start_many(3);
     /// let history = History::default();
@@ -151,12 +159,39 @@ impl SimCluster {
                 self.faults.until = self.elapsed() + FULL_DISK_RECOVERY;
             }
         }
+        self.await_departures();
         // Only forwards, so that no timer is late afterwards.
         let errors = std::mem::take(&mut self.faults.clock_errors);
         if let Some(&largest) = errors.values().max() {
             self.simulation().advance_wall_clocks(|host| {
                 largest - errors.get(host).copied().unwrap_or_default()
             });
+        }
+    }
+
+    /// Restarts each node that was still leaving when the faults ended, as soon as it has left.
+    fn await_departures(&mut self) {
+        for instance in std::mem::take(&mut self.faults.leaving) {
+            match self.handle(&instance.node) {
+                Some(node) if *node.instance() == instance => self.faults.leaving.push(instance),
+                _ if self.end(&instance.node).is_some() => self.restart(&instance.node, Disk::Kept),
+                _ => {}
+            }
+        }
+        if !self.faults.leaving.is_empty() {
+            self.at(
+                self.elapsed() + Duration::from_nanos(1),
+                Self::await_departures,
+            );
+        }
+    }
+
+    fn warn_of_storage(&self, node: &NodeId) {
+        match self.storage_choice(node) {
+            _ if self.names().count() == 1 => {}
+            Some(StorageChoice::Unset) => warn(STORAGE_UNSET),
+            Some(StorageChoice::Memory) => warn(LOG_IN_MEMORY),
+            Some(StorageChoice::Durable) | None => {}
         }
     }
 
@@ -217,7 +252,16 @@ impl SimCluster {
             Some(_) => note_fault(format_args!("FAULT {fault}, on {}", fault.nodes[0])),
             None => note_fault(format_args!("FAULT {fault}")),
         }
-        recording::with(|run| run.hit(&fault));
+        recording::with(|run| {
+            run.hit(&fault);
+            run.aim.timed += usize::from(fault.target.is_none());
+        });
+        if matches!(fault.kind, Kind::PowerCut | Kind::Kill | Kind::Leave) {
+            fault
+                .nodes
+                .iter()
+                .for_each(|node| self.warn_of_storage(node));
+        }
         if !fault.duration.is_zero() && fault.kind != Kind::Clock {
             self.faults.until = self.faults.until.max(end);
             let fault = fault.clone();
@@ -228,6 +272,8 @@ impl SimCluster {
             Kind::Kill => Self::kill,
             Kind::Pause => |sim, name| sim.simulation().pause(name),
             Kind::Leave => |sim, name| {
+                let instance = sim.handle(name).map(|node| node.instance().clone());
+                sim.faults.leaving.extend(instance);
                 sim.spawn(name, |cluster| async move { cluster.leave().await });
             },
             Kind::Move => Self::drain,

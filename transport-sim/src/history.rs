@@ -2,15 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use funk::internal::CallOutcome;
 use funk_history::linearizability::{Timed, Verdict, check};
 use funk_history::models::Model;
 
+use crate::runner::recording;
+
 /// Steps of the search for an order, for each key. Enough for thousands of calls, unless hundreds of them overlap.
 const BUDGET: usize = 1_000_000;
+/// How many earlier replies a failure lists, before the calls that cannot follow them.
+const EARLIER_REPLIES: usize = 3;
 
 /// Records calls and their replies, and checks whether they are linearizable: whether each can have taken effect at one moment
 /// between its begin and its end. Cheap to clone; clones record into the same history.
@@ -23,9 +30,16 @@ pub struct History<O>(Arc<Mutex<BTreeMap<String, Calls<O>>>>);
 /// The calls of one key.
 #[derive(Debug)]
 struct Calls<O> {
-    ended: Vec<Timed<O>>,
+    ended: Vec<(Timed<O>, Nodes)>,
     /// When each call began that is in flight.
     in_flight: Vec<u64>,
+}
+
+/// Who has made a call, and who has answered it. They are known only while a run is recorded.
+#[derive(Debug, Default)]
+struct Nodes {
+    caller: Option<String>,
+    owner: Option<String>,
 }
 
 /// A call in flight. If it is dropped, as by a timeout or a crash of its caller, it may have taken effect.
@@ -33,6 +47,7 @@ struct InFlight<'a, O, F: FnOnce(Option<&T>) -> O, T> {
     history: &'a History<O>,
     key: &'a str,
     start: u64,
+    nodes: Nodes,
     operation: Option<F>,
     reply: PhantomData<fn(&T)>,
 }
@@ -45,8 +60,9 @@ impl<O, F: FnOnce(Option<&T>) -> O, T> InFlight<'_, O, F, T> {
                 end: reply.map(|_| now()),
                 operation: operation(reply),
             };
+            let nodes = std::mem::take(&mut self.nodes);
             self.history
-                .change(self.key, |calls| calls.ended.push(call));
+                .change(self.key, |calls| calls.ended.push((call, nodes)));
         }
     }
 }
@@ -74,7 +90,8 @@ impl<O> Default for History<O> {
 
 /// An error of a call, which may have taken effect all the same.
 ///
-/// It is implemented for [`CallError`](funk::CallError), [`AskError`](funk::typed::AskError) and the `Error` of entities.
+/// It is implemented for [`CallError`](funk::CallError), [`AskError`](funk::typed::AskError) the `Error` of entities, and
+/// `Box<dyn Error + Send + Sync>`. A boxed error of any other type counts as one that may have taken effect.
 pub trait CallFailure {
     /// Whether it may have.
     fn may_have_taken_effect(&self) -> bool;
@@ -99,14 +116,36 @@ impl<O> History<O> {
     ) -> Result<T, E> {
         let start = now();
         self.change(key, |calls| calls.in_flight.push(start));
+        let (caller, began_calm) =
+            recording::with(|run| (run.runtimes.running_node(), run.evidence.is_calm))
+                .unwrap_or_default();
         let mut in_flight = InFlight {
             history: self,
             key,
             start,
+            nodes: Nodes {
+                caller,
+                owner: None,
+            },
             operation: Some(operation),
             reply: PhantomData,
         };
-        let result = call.await;
+        let mut call = pin!(call.into_future());
+        let result = poll_fn(|cx| {
+            let take_owner = || recording::with(|run| run.answered_by.take()).flatten();
+            // That of another call.
+            take_owner();
+            let polled = call.as_mut().poll(cx);
+            in_flight.nodes.owner = take_owner().or(in_flight.nodes.owner.take());
+            polled
+        })
+        .await;
+        recording::with(|run| {
+            let was_calm = began_calm && run.evidence.is_calm;
+            let error = format!("a call for {key:?} in a `History` has failed");
+            let outcome = result.as_ref().map(drop).map_err(|_| &*error);
+            run.evidence.recorded.add(was_calm, outcome);
+        });
         match &result {
             Err(error) if !error.may_have_taken_effect() => in_flight.operation = None,
             result => in_flight.record(result.as_ref().ok()),
@@ -143,52 +182,90 @@ impl<O> History<O> {
     ///
     /// # Errors
     ///
-    /// What is wrong: the key, how many of its calls can be explained, and the calls that cannot follow them.
+    /// What is wrong: the key, how many of its calls can be explained, and the calls that cannot follow them, with their times and nodes.
     pub fn check<M: Model<Operation = O>>(&self, model: &M) -> Result<(), String>
     where
         O: Debug,
     {
-        for (
-            key,
-            Calls {
-                ended: calls,
-                in_flight,
-            },
-        ) in &mut *self.lock()
-        {
-            let known_until = in_flight.first().copied().unwrap_or(u64::MAX);
-            calls.sort_by_key(|call| call.start >= known_until);
-            let known = calls.partition_point(|call| call.start < known_until);
-            let calls = &mut calls[..known];
-            let ends = Vec::from_iter(
-                calls
-                    .iter_mut()
-                    .map(|call| call.end.take_if(|end| *end >= known_until)),
-            );
-            let verdict = check(model, calls, BUDGET);
-            for (call, end) in calls.iter_mut().zip(ends) {
-                call.end = call.end.or(end);
-            }
-            match verdict {
-                Verdict::Linearizable => {}
-                Verdict::NotLinearizable(stuck) => {
-                    let next: Vec<_> = stuck.next.iter().map(|at| &calls[*at].operation).collect();
-                    return Err(format!(
-                        "the calls for {key:?} are not linearizable: an order explains {} of {} replies and leads to {}, \
-                         where none of these can follow: {next:?}",
-                        stuck.explained, stuck.of, stuck.state
-                    ));
+        self.lock()
+            .iter_mut()
+            .try_for_each(|(key, Calls { ended, in_flight })| {
+                let known_until = in_flight.first().copied().unwrap_or(u64::MAX);
+                ended.sort_by_key(|(call, _)| call.start >= known_until);
+                let known = ended.partition_point(|(call, _)| call.start < known_until);
+                let (mut calls, nodes): (Vec<_>, Vec<_>) = ended.drain(..known).unzip();
+                let ends = Vec::from_iter(
+                    calls
+                        .iter_mut()
+                        .map(|call| call.end.take_if(|end| *end >= known_until)),
+                );
+                let verdict = check(model, &calls, BUDGET);
+                for (call, end) in calls.iter_mut().zip(ends) {
+                    call.end = call.end.or(end);
                 }
-                Verdict::Unknown => {
-                    return Err(format!(
-                        "too many of the {} calls for {key:?} overlap to find an order: use more keys, or fewer callers",
-                        calls.len()
-                    ));
-                }
-            }
-        }
-        Ok(())
+                ended.splice(..0, calls.into_iter().zip(nodes));
+                judge(key, &ended[..known], verdict)
+            })
     }
+}
+
+fn judge<O: Debug>(key: &str, calls: &[(Timed<O>, Nodes)], verdict: Verdict) -> Result<(), String> {
+    let stuck = match verdict {
+        Verdict::Linearizable => return Ok(()),
+        Verdict::NotLinearizable(stuck) => stuck,
+        Verdict::Unknown => {
+            return Err(format!(
+                "too many of the {} calls for {key:?} overlap to find an order: use more keys, or fewer callers",
+                calls.len()
+            ));
+        }
+    };
+    let next = Vec::from_iter(stuck.next.iter().map(|at| &calls[*at]));
+    let operations = Vec::from_iter(next.iter().map(|(call, _)| &call.operation));
+    let mut text = format!(
+        "the calls for {key:?} are not linearizable: an order explains {} of {} replies and leads to {}, \
+         where none of these can follow: {operations:?}",
+        stuck.explained, stuck.of, stuck.state
+    );
+    let Some((first, _)) = next
+        .iter()
+        .min_by_key(|(call, _)| call.end.unwrap_or(u64::MAX))
+    else {
+        return Err(text);
+    };
+    recording::with(|run| run.timeline.wrong_at = first.end.map(Duration::from_nanos));
+    let earlier = calls
+        .iter()
+        .filter(|(call, _)| call.end.is_some_and(|end| end <= first.start));
+    let earlier = Vec::from_iter(earlier.rev().take(EARLIER_REPLIES));
+    for call in earlier.into_iter().rev() {
+        text += &format!("\n  earlier:       {}", describe(call));
+    }
+    for call in next {
+        text += &format!("\n  cannot follow: {}", describe(call));
+    }
+    Err(text)
+}
+
+fn describe<O: Debug>((call, nodes): &(Timed<O>, Nodes)) -> String {
+    let seconds = |nanos| format!("{:.3}s", Duration::from_nanos(nanos).as_secs_f64());
+    let end = call
+        .end
+        .map_or_else(|| "an unknown time".to_owned(), seconds);
+    let mut text = format!("{:?} from {} to {end}", call.operation, seconds(call.start));
+    text.extend(
+        nodes
+            .caller
+            .iter()
+            .map(|caller| format!(", called by {caller}")),
+    );
+    text.extend(
+        nodes
+            .owner
+            .iter()
+            .map(|owner| format!(", answered by {owner}")),
+    );
+    text
 }
 
 /// The simulated time, which all callers share.

@@ -93,7 +93,7 @@
 //!     let store = Store::default();
 //!     let mut sim = SimCluster::new(&SimulationConfig::new(seed), move |builder, _node| {
 //!         let tickets = Tickets { store: store.clone(), fenced, one_at_a_time: Default::default() };
-//!         builder.bootstrap_expect(3).shards(SHARDS).service(tickets)
+//!         builder.bootstrap_expect(3).shards(SHARDS).storage(funk::Storage::dir("data")).service(tickets)
 //!     });
 //!     let nodes = sim.start_many(3);
 //!
@@ -146,6 +146,8 @@ mod cluster;
 mod failure;
 mod fault_list;
 mod faults;
+mod fenced_store;
+mod foreign_panics;
 mod frames;
 mod hello;
 mod history;
@@ -159,7 +161,6 @@ mod random;
 mod reach;
 pub mod runner;
 mod runtimes;
-mod sentinel;
 mod simulation;
 mod transport;
 mod udp;
@@ -167,6 +168,7 @@ mod udp;
 pub use cluster::{Disk, End, NodeOptions, SimCluster};
 pub use failure::{Failure, Result};
 pub use fault_list::{Fault, Faults};
+pub use fenced_store::{FencedStore, StoreError};
 pub use funk::store::sim_disk::{SimDisk, Unsynced};
 pub use funk_history::models;
 pub use history::{CallFailure, History};

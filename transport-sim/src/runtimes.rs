@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use funk::ids::NodeId;
+use funk::runtime::Environment;
 use tokio::runtime::{Handle, Id};
 
 /// The runtime of each host of one simulation.
 #[derive(Clone, Default)]
-pub(crate) struct Runtimes(Arc<Mutex<BTreeMap<NodeId, Id>>>);
+pub(crate) struct Runtimes(Arc<Mutex<BTreeMap<NodeId, (Id, Environment)>>>);
 
 impl Runtimes {
     /// Records that the current runtime is this node's.
-    pub(crate) fn register(&self, node: &NodeId) {
+    pub(crate) fn register(&self, node: &NodeId, environment: &Environment) {
         let id = Handle::current().id();
-        self.lock().insert(node.clone(), id);
+        self.lock().insert(node.clone(), (id, environment.clone()));
     }
 
     pub(crate) fn remove(&self, node: &NodeId) {
@@ -23,13 +24,22 @@ impl Runtimes {
 
     /// The node whose code is running, or `None` outside this simulation.
     pub(crate) fn running_node(&self) -> Option<String> {
-        let current = Handle::try_current().ok()?.id();
-        let runtimes = self.lock();
-        let (node, _) = runtimes.iter().find(|(_, id)| **id == current)?;
-        Some(node.to_string())
+        self.find_running(|node, _| node.to_string())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Id>> {
+    /// The environment of that node. A task of `tokio::spawn` has another one.
+    pub(crate) fn running_environment(&self) -> Option<Environment> {
+        self.find_running(|_, environment| environment.clone())
+    }
+
+    fn find_running<T>(&self, take: impl FnOnce(&NodeId, &Environment) -> T) -> Option<T> {
+        let current = Handle::try_current().ok()?.id();
+        let runtimes = self.lock();
+        let (node, (_, environment)) = runtimes.iter().find(|(_, (id, _))| *id == current)?;
+        Some(take(node, environment))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Id, Environment)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

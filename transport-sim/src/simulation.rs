@@ -12,15 +12,15 @@ use std::time::{Duration, UNIX_EPOCH};
 use funk::ids::NodeId;
 use funk::runtime::Environment;
 use funk::transport::{PeerKind, Transport, TransportError};
-use funk_history::panics::Recorder;
+use funk_history::panics::{LOCATION_PREFIX, Recorder};
 use funk_quic::QuicConfig;
 
 use crate::failure::Failure;
+use crate::foreign_panics::{self, Stepped};
 use crate::network::{Names, Network, SimNetwork, scramble};
 use crate::quic::Identities;
 use crate::runner::{Topic, Watchdog, recording};
 use crate::runtimes::Runtimes;
-use crate::sentinel;
 use crate::transport::SimTransport;
 
 /// Port of every simulated node.
@@ -32,8 +32,8 @@ const UDP_CAPACITY: usize = 1_024;
 /// Turmoil wants an end; nobody simulates longer than this.
 pub(crate) const LONGEST_RUN: Duration = Duration::from_secs(1_000_000);
 
-/// Tokio's message when a program opens a socket, and what a report says instead.
-const NO_IO: &str = "A Tokio 1.x context was found, but IO is disabled. Call `enable_io` on the runtime builder to enable IO.";
+/// Part of tokio's message when a program opens a socket. If that changes, a report only lacks the advice.
+const NO_IO: &str = "IO is disabled";
 const NO_IO_ADVICE: &str = "the program has opened a real socket, which a simulation cannot repeat. Put that client behind a trait, and give the \
                             simulated program a mock of it";
 const RUNTIME_ENDED: &str = "a task of `tokio::spawn` panicked, which ends its simulated node even if the panic is allowed; start it with \
@@ -49,6 +49,19 @@ thread_local! {
 /// lock service, should ignore that call if this is true.
 pub fn is_killed() -> bool {
     IS_KILLED.get()
+}
+
+/// Replaces tokio's advice to enable IO, which a test cannot follow.
+fn advise_on_sockets(reason: String) -> String {
+    match reason.split_once("panicked: ") {
+        Some((task, message)) if message.contains(NO_IO) => {
+            let location = message
+                .rfind(LOCATION_PREFIX)
+                .map_or("", |at| &message[at..]);
+            format!("{task}panicked: {NO_IO_ADVICE}{location}")
+        }
+        _ => reason,
+    }
 }
 
 pub(crate) fn as_killed(drop_node: impl FnOnce()) {
@@ -259,6 +272,12 @@ impl Simulation {
             .build();
         let runtimes = Runtimes::default();
         recording::follow(Duration::ZERO, &runtimes);
+        let (names, environments) = (runtimes.clone(), runtimes.clone());
+        let panics = Recorder::new(move || names.running_node())
+            .on_all_threads()
+            .with_listener(move |panic| {
+                foreign_panics::on_panic(panic, || environments.running_environment())
+            });
         Self {
             sim,
             seed,
@@ -268,8 +287,8 @@ impl Simulation {
             nodes: BTreeMap::new(),
             wall_clocks: Arc::default(),
             cuts: BTreeSet::new(),
-            runtimes: runtimes.clone(),
-            panics: Recorder::new(move || runtimes.running_node()).on_all_threads(),
+            runtimes,
+            panics,
             watchdog: recording::is_recording().then(|| Watchdog::new(format!("seed {seed}"))),
         }
     }
@@ -300,18 +319,17 @@ impl Simulation {
         let runs = Cell::new(0);
         let software = std::rc::Rc::new(software);
         self.sim.host(name.as_str(), move || {
-            sentinel::spawn();
             runs.set(runs.get() + 1);
             let (run, name, network) = (runs.get(), node.clone(), network.clone());
             let (software, slot) = (software.clone(), environment.clone());
             let (identities, wall_clocks) = (identities.clone(), wall_clocks.clone());
             let runtimes = runtimes.clone();
             async move {
-                runtimes.register(&name);
-                recording::note_about(Topic::Cluster, "starts");
-                network.power_on(turmoil::lookup(name.as_str()));
                 let seed = scramble(seed ^ scramble(run));
                 let environment = Environment::simulated(seed, clock.rate, clock.offset);
+                runtimes.register(&name, &environment);
+                recording::note_about(Topic::Cluster, "starts");
+                network.power_on(turmoil::lookup(name.as_str()));
                 {
                     // A wall clock keeps running through restarts.
                     let mut clocks = wall_clocks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -343,7 +361,7 @@ impl Simulation {
     ///
     /// The error that a node's software returned, or a [`Failure`] if anything on a node panicked, even if the panic was caught.
     pub fn step(&mut self) -> turmoil::Result {
-        let mut step = || sentinel::guard(|| self.sim.step());
+        let mut step = || foreign_panics::guard(self.seed, || self.sim.step());
         let stepped = match &self.watchdog {
             Some(watchdog) => watchdog.watch(step),
             None => step(),
@@ -360,14 +378,14 @@ impl Simulation {
             }
         }
         let reason = match (self.panics.take(), stepped) {
-            (Some(reason), _) => reason.replace(NO_IO, NO_IO_ADVICE),
-            (None, None) => RUNTIME_ENDED.to_owned(),
-            (None, Some(stepped)) => {
-                return stepped
-                    .unwrap_or_else(|panic| resume_unwind(panic))
-                    .map(drop);
-            }
+            // What was recorded then comes from tokio's shutdown.
+            (_, Stepped::ShutDown(panic)) if panic.is_allowed => RUNTIME_ENDED.to_owned(),
+            (Some(reason), _) => reason,
+            (None, Stepped::ShutDown(panic)) => panic.description,
+            (None, Stepped::Returned(stepped)) => return stepped.map(drop),
+            (None, Stepped::Unwound(payload)) => resume_unwind(payload),
         };
+        let reason = advise_on_sockets(reason);
         let (seed, at) = (self.seed, self.elapsed());
         Err(Failure { seed, at, reason }.into())
     }

@@ -18,7 +18,9 @@ from . import tutorial, users
 
 TESTS = ROOT / "cluster/tests/cluster"
 # The tests of false passes, and the modules that they use. The other modules need the workspace's unpublished crates, or take long.
-MODULES = ("aimed_faults", "panics", "simulation", "verdicts")
+MODULES = ("aimed_faults", "panics", "service_verdicts", "simulation", "verdicts")
+# The manual's service on the core, with its planted bugs.
+SERVICE = "cluster/examples/invoices/main.rs"
 # These modules use crates that funk-cluster depends on, but that the tutorial does not name.
 DEV_DEPENDENCIES = """\
 futures-util = { version = "0.3", default-features = false }
@@ -34,6 +36,7 @@ TIMEOUT_SECONDS = 900
 def write_project(crate: Path) -> None:
     tutorial.write_crate(crate, DEV_DEPENDENCIES)
     modules = "".join(f'#[path = "{TESTS / module}.rs"]\nmod {module};\n' for module in MODULES)
+    modules += f'#[path = "{ROOT / SERVICE}"]\nmod invoices;\n'
     # Some items of these modules serve only the modules that are left out.
     write_files(crate, {"tests/false_passes.rs": f"#![allow(dead_code)]\n{modules}"})
 
@@ -68,7 +71,7 @@ def main() -> None:
         versions = resolve(crate)
         print(f"the project has {versions}")
         for name, program in sorted(tutorial.build_tests(crate).items()):
-            tests = re.findall(r"^(.+): test$", output(program, "--list"), re.MULTILINE)
+            tests = re.findall(r"^(.+): test$", output(program, "--list", "--skip", "::long_"), re.MULTILINE)
             expect(tests, f"the program {name} has no test")
             for test in tests:
                 if failure := failure_of(program, test, crate):

@@ -13,7 +13,14 @@ from ..project import ROOT
 
 # The first of each language is for examples that are not part of a program.
 SOURCES = {
-    "rust": ["cluster/tests/cluster/manual.rs", "cluster/examples/shop.rs", "cluster/examples/tutorial.rs", "cli/examples/shortest.rs"],
+    "rust": [
+        "cluster/tests/cluster/manual.rs",
+        "cluster/examples/invoices/main.rs",
+        "cluster/examples/invoices/simulation.rs",
+        "cluster/examples/shop.rs",
+        "cluster/examples/tutorial.rs",
+        "cli/examples/shortest.rs",
+    ],
     "python": ["sdk/python/tests/manual.py"],
     "ts": ["sdk/typescript/test/manual.ts"],
 }

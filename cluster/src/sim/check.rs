@@ -1,16 +1,17 @@
-//! [`check`]: the test of an [`App`] under the simulator's runner.
+//! [`check`]: the test of an [`App`], or of a service on the core, under the simulator's runner.
 
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::Builder;
 use funk_sim::Faults;
 use funk_sim::runner::{Report, Runner, Summary, Trial};
 
 use super::TestCluster;
-use super::run::{Allowed, Subject, run};
-use crate::App;
+use super::run::{Allowed, Program, Subject, run};
+use crate::{App, BoxError};
 
 /// Runs `test` against three simulated nodes of an [`App`] for each seed, on all cores. Faults happen during its first five seconds.
 ///
@@ -48,6 +49,29 @@ pub fn check_for<M: 'static>(
     test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
 ) {
     if let Err(report) = Check::with_budget(budget).run(mock, app, test) {
+        panic!("{report}");
+    }
+}
+
+/// Like [`check`], for a program without an [`App`]: a [`Service`](funk::Service), a [`Keeper`](funk::typed::Keeper) or a
+/// [`ReplicatedState`](funk::ReplicatedState). [`Check::run_service`] has the options.
+///
+/// `node` completes the builder for each start of each node, as the program's `main` does. Its names, transport and seeds are already set,
+/// and so are `bootstrap_expect` and 16 shards. The log is in memory unless it sets [`Storage::dir`](funk::Storage::dir), which becomes a
+/// simulated disk. `test` calls the nodes through [`TestCluster::service_client`].
+///
+/// # Panics
+///
+/// With a [`Report`], as [`check`] does. A run also fails if its test returns an error, if no call or write has succeeded, or if the
+/// service does not work after the faults.
+#[track_caller]
+pub fn check_service<M: 'static>(
+    seeds: Range<u64>,
+    mock: impl Fn() -> M + Sync,
+    node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+    test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
+) {
+    if let Err(report) = Check::new(seeds).run_service(mock, node, test) {
         panic!("{report}");
     }
 }
@@ -116,6 +140,8 @@ impl Check {
     }
 
     /// Lets a timer, message, job or index keep failing after the test, if its name, kind, key or error contains `text`.
+    ///
+    /// For a service on the core, it accepts each verdict that contains `text`: about calls that fail or hang, or about unserved shards.
     pub fn allow_failures(mut self, text: &str) -> Self {
         self.allowed.failures.push(text.to_owned());
         self
@@ -186,6 +212,34 @@ impl Check {
         self.runner.explore(&self.simulation(true, mock, app, test))
     }
 
+    /// Runs the test of a service on the core as [`check_service`] does, and returns what the seeds have covered.
+    ///
+    /// # Errors
+    ///
+    /// The report of the lowest seed that fails.
+    pub fn run_service<M: 'static>(
+        &self,
+        mock: impl Fn() -> M + Sync,
+        node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
+    ) -> Result<Summary, Box<Report>> {
+        let runner = self.runner.clone().change_leaders();
+        runner.explore(&self.service_simulation(mock, node, test))
+    }
+
+    /// Runs one seed of a service once, without shrinking or a report.
+    #[doc(hidden)]
+    pub fn run_service_once<M: 'static>(
+        &self,
+        seed: u64,
+        mock: impl Fn() -> M + Sync,
+        node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
+    ) -> funk_sim::Result<u64> {
+        let runner = self.runner.clone().change_leaders();
+        runner.run_once(seed, &self.service_simulation(mock, node, test))
+    }
+
     /// Runs one seed once, without shrinking or a report.
     #[doc(hidden)]
     pub fn run_once<M: 'static>(
@@ -213,8 +267,32 @@ impl Check {
             let (app, test, mock) = (app.clone(), test.clone(), Rc::new(mock()));
             let shared = mock.clone();
             let subject = Subject {
-                app: Box::new(move |is_new| app(&shared, is_new)),
+                program: Program::App(Box::new(move |is_new| app(&shared, is_new))),
                 has_rollout,
+                test: Box::new(|cluster| {
+                    Box::pin(async move {
+                        test(&cluster, &mock).await;
+                        Ok(())
+                    })
+                }),
+            };
+            run(trial, &self.allowed, subject)
+        }
+    }
+
+    fn service_simulation<M: 'static>(
+        &self,
+        mock: impl Fn() -> M + Sync,
+        node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
+    ) -> impl Fn(&Trial) -> funk_sim::Result<u64> + Sync {
+        let (node, test) = (Arc::new(node), Arc::new(test));
+        move |trial| {
+            let (node, test, mock) = (node.clone(), test.clone(), Rc::new(mock()));
+            let shared = mock.clone();
+            let subject = Subject {
+                program: Program::Service(Box::new(move |builder| node(builder, &shared))),
+                has_rollout: false,
                 test: Box::new(|cluster| Box::pin(async move { test(&cluster, &mock).await })),
             };
             run(trial, &self.allowed, subject)

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 use tower::ServiceExt;
 
 use super::lock;
+use super::routes::Routes;
 
 /// The client polls for its response: the order in which a crash would wake its tasks differs between runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -55,11 +56,12 @@ impl Balancer {
     }
 
     /// Serves requests in tasks of the current node, so that they pause and crash with it.
-    pub(super) fn serve(&mut self, node: NodeId, service: Sharded) {
+    pub(super) fn serve(&mut self, node: NodeId, service: Sharded, routes: Routes) {
         let (server, mut requests) = mpsc::unbounded_channel();
         self.servers.insert(node, server);
         Environment::current().spawn(async move {
             while let Some((request, client)) = requests.recv().await {
+                routes.declare_route_of(&request);
                 Environment::current().spawn(respond(service.clone(), request, client));
             }
         });

@@ -1,7 +1,7 @@
 //! Simulates clusters under faults, all from one seed. Needs the feature `simulation`, and `--cfg tokio_unstable`.
 //!
-//! [`check`] tests an [`App`](crate::App) through its routes. The rest is the crate [`funk_sim`], for programs that assemble a node
-//! themselves.
+//! [`check`] tests an [`App`](crate::App) through its routes, and [`check_service`] a service on the core through its calls. The rest is
+//! the crate [`funk_sim`], for tests that step a cluster themselves.
 
 mod check;
 mod connection;
@@ -9,7 +9,7 @@ mod events;
 mod failing_work;
 mod http;
 mod rollout;
-pub(crate) mod routes;
+mod routes;
 mod run;
 mod service;
 mod test_cluster;
@@ -17,7 +17,7 @@ mod test_cluster;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use check::{Check, check, check_for};
+pub use check::{Check, check, check_for, check_service};
 pub use events::{EventSource, ServerEvent};
 pub use funk_sim::runner::{Report, Summary};
 pub use funk_sim::*;

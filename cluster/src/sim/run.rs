@@ -1,14 +1,14 @@
-//! One run of a test: the nodes of an [`App`], a list of faults, and the test on a host of its own.
+//! One run of a test: the nodes of a program, a list of faults, and the test on a host of its own.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::NodeId;
-use funk_sim::runner::{Trial, note};
+use funk::{Builder, Client, NodeId, NodeState, Storage};
+use funk_sim::runner::{Trial, note, service_problems, set_calm};
 use funk_sim::{Disk, End, Failure, Random, SimCluster, SimulationConfig};
 use funk_state::internal::time::TimeControl;
 use futures_util::future::LocalBoxFuture;
@@ -16,26 +16,37 @@ use futures_util::future::LocalBoxFuture;
 use super::connection::Balancer;
 use super::http::HttpClient;
 use super::rollout::Rollout;
+use super::routes::Routes;
 use super::test_cluster::{Control, TestCluster, date};
 use super::{TICK, failing_work, lock};
-use crate::App;
+use crate::{App, BoxError};
 
 /// Few shards make simulated time cheap.
 const SHARDS: u32 = 16;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a service on the core may be unavailable after the faults.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The simulated transport reuses an idle connection for this long, even if its node has crashed.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A run begins in one of the years 2026 to 2029, in seconds since 1970.
 const DATES: (u64, u64) = (1_767_225_600, 1_893_455_999);
 
 /// A program and its test, for one run.
 pub(super) struct Subject {
-    /// Its argument says whether the node has been upgraded.
-    pub(super) app: Box<dyn Fn(bool) -> App>,
+    pub(super) program: Program,
     pub(super) has_rollout: bool,
     pub(super) test: Test,
 }
 
-type Test = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, ()>>;
+/// What each start of a node runs.
+pub(super) enum Program {
+    /// Its argument says whether the node has been upgraded.
+    App(Box<dyn Fn(bool) -> App>),
+    Service(Box<dyn Fn(Builder) -> Builder>),
+}
+
+type Test = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, Result<(), BoxError>>>;
 
 /// Parts of the messages that do not fail a run.
 #[derive(Clone, Debug, Default)]
@@ -44,17 +55,26 @@ pub(super) struct Allowed {
     pub(super) failures: Vec<String>,
 }
 
+impl Allowed {
+    fn has_failure(&self, text: &str) -> bool {
+        self.failures.iter().any(|allowed| text.contains(allowed))
+    }
+}
+
 /// Returns the fingerprint of the run.
 pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<u64, Failure> {
-    let mut run = Run::new(trial, subject.app);
+    let mut run = Run::new(trial, subject.program, allowed.clone());
     allowed
         .panics
         .iter()
         .for_each(|text| run.sim.allow_panics(text));
-    if !run.sim.run_until_operational(START_TIMEOUT)? {
-        return Err(run.failure("the cluster did not start".to_owned()));
+    while let Some(obstacle) = run.obstacle() {
+        if run.sim.elapsed() >= START_TIMEOUT {
+            return Err(run.failure(format!("the cluster did not start\n{obstacle}")));
+        }
+        run.sim.step()?;
     }
-    run.start_test(subject.test, allowed.failures.clone());
+    run.start_test(subject.test);
     let (begin, span) = (run.sim.elapsed(), trial.fault_duration);
     run.sim
         .inject(&trial.faults, span)
@@ -75,7 +95,7 @@ pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<
             verdict.map_err(|reason| run.failure(reason))?;
             return Ok(run.sim.fingerprint() ^ lock(&run.balancer).responses.finish());
         }
-        run.serve_test(&mut control);
+        run.serve_test(&mut control)?;
         // Skips, settling and the final checks have limits of their own.
         if !control.is_stable || control.aiming == 0 && !control.has_test_ended {
             time_left = time_left.checked_sub(TICK).ok_or_else(|| {
@@ -88,11 +108,17 @@ pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<
 struct Run {
     sim: SimCluster,
     seed: u64,
+    is_app: bool,
+    allowed: Allowed,
     nodes: Vec<NodeId>,
     balancer: Arc<Mutex<Balancer>>,
     control: Arc<Mutex<Control>>,
     rollout: Rc<RefCell<Rollout>>,
     faults_end: Duration,
+    /// The last time at which the faults had not ended, or the cluster worked.
+    last_excused: Duration,
+    /// Until when the client of a service may still have a connection to a node that has stopped.
+    stale_until: Duration,
     /// How far the wall clocks have been advanced.
     skipped: Duration,
 }
@@ -101,9 +127,29 @@ fn client_name() -> NodeId {
     NodeId::new("client").expect("a valid name")
 }
 
+/// The checks that follow a test which has passed.
+async fn judge(cluster: &TestCluster, is_app: bool, allowed: &Allowed) -> Result<(), String> {
+    note("the test has ended");
+    lock(&cluster.control).has_test_ended = true;
+    if is_app {
+        return failing_work::check(cluster, &allowed.failures).await;
+    }
+    cluster.await_due(RECOVERY_TIMEOUT).await;
+    match service_problems()
+        .iter()
+        .find(|it| !allowed.has_failure(it))
+    {
+        Some(problem) => Err(format!(
+            "{problem}\nIf the test expects this, pass a part of these lines to `Check::allow_failures`"
+        )),
+        None => Ok(()),
+    }
+}
+
 impl Run {
-    /// Creates a cluster in which each start of a node gets a new `App`.
-    fn new(&Trial { seed, nodes, .. }: &Trial, app: Box<dyn Fn(bool) -> App>) -> Self {
+    /// Creates a cluster in which each start of a node gets a new instance of the program.
+    fn new(&Trial { seed, nodes, .. }: &Trial, program: Program, allowed: Allowed) -> Self {
+        let is_app = matches!(program, Program::App(_));
         let config = SimulationConfig {
             tick: TICK,
             latency: Duration::from_millis(1)..=TICK * 2,
@@ -115,12 +161,23 @@ impl Run {
         );
         let (starting, versions) = (parts.clone(), rollout.clone());
         let mut sim = SimCluster::new(&config, move |builder, node| {
+            let builder = builder.bootstrap_expect(nodes.into()).shards(SHARDS);
+            let app = match &program {
+                Program::App(app) => app,
+                // Without this default, `SimCluster` would give the node a disk.
+                Program::Service(describe) => return describe(builder.storage(Storage::memory())),
+            };
             let is_new = versions.borrow_mut().start(&node.name);
-            let (describe, service, entities) = app(is_new).into_parts();
-            starting
-                .borrow_mut()
-                .insert(node.name.clone(), (service, TimeControl::new(&entities)));
-            describe(builder.bootstrap_expect(nodes.into()).shards(SHARDS))
+            let routes = Rc::new(OnceCell::new());
+            let seen = routes.clone();
+            let (describe, service, entities) =
+                app(is_new).into_parts(move |router| _ = seen.set(Routes::new(router)));
+            starting.borrow_mut().insert(
+                node.name.clone(),
+                (service, routes, TimeControl::new(&entities)),
+            );
+            // The operator of an `App` chooses its data directory.
+            describe(builder.storage(Storage::dir("data")))
         });
         let (balancer, control) = (
             Arc::new(Mutex::new(Balancer::new(seed))),
@@ -129,11 +186,12 @@ impl Run {
         let shared = (balancer.clone(), control.clone());
         sim.on_start(move |cluster, node| {
             let (balancer, control) = &shared;
-            let (service, time) = parts
-                .borrow_mut()
-                .remove(&node.name)
-                .expect("the node was described before its start");
-            lock(balancer).serve(node.name.clone(), service(cluster));
+            let Some((service, routes, time)) = parts.borrow_mut().remove(&node.name) else {
+                return;
+            };
+            let service = service(cluster);
+            let routes = routes.get().expect("the service has been made").clone();
+            lock(balancer).serve(node.name.clone(), service, routes);
             time.set_skipped(lock(control).skipped);
             lock(control).nodes.insert(node.name.clone(), time);
         });
@@ -145,16 +203,20 @@ impl Run {
         Self {
             sim,
             seed,
+            is_app,
+            allowed,
             nodes,
             balancer,
             control,
             rollout,
             faults_end: Duration::ZERO,
+            last_excused: Duration::ZERO,
+            stale_until: Duration::ZERO,
             skipped: Duration::ZERO,
         }
     }
 
-    fn start_test(&mut self, test: Test, allowed_failures: Vec<String>) {
+    fn start_test(&mut self, test: Test) {
         let node = self
             .sim
             .handle(&self.nodes[0])
@@ -162,28 +224,47 @@ impl Run {
         lock(&self.control).shards = node.shard_map().shards();
         let parts = Cell::new(Some((
             test,
-            allowed_failures,
+            self.allowed.clone(),
             self.balancer.clone(),
             self.control.clone(),
         )));
+        let is_app = self.is_app;
         self.sim.client(&client_name(), move |client, host| {
-            let (test, allowed_failures, balancer, control) =
-                parts.take().expect("the client starts once");
+            let (test, allowed, balancer, control) = parts.take().expect("the client starts once");
+            lock(&control).service_client = (!is_app).then(|| client.clone());
             let cluster = TestCluster {
                 http: HttpClient::new(balancer, host.environment.clone()),
-                client: client.into(),
+                client: client.clone().into(),
+                service_client: client,
                 environment: host.environment,
                 control,
             };
             async move {
                 note(format_args!("the test begins at {}", date(cluster.wall())));
-                test(cluster.clone()).await;
-                note("the test has ended");
-                lock(&cluster.control).has_test_ended = true;
-                let verdict = failing_work::check(&cluster, &allowed_failures).await;
+                let verdict = match test(cluster.clone()).await {
+                    Ok(()) => judge(&cluster, is_app, &allowed).await,
+                    Err(error) => Err(format!("the test has failed: {error}")),
+                };
                 lock(&cluster.control).verdict = Some(verdict);
             }
         });
+    }
+
+    /// Why the cluster does not work now, unless that is allowed.
+    fn obstacle(&self) -> Option<String> {
+        let mut up = self.nodes.iter().filter(|name| self.sim.is_up(name));
+        up.find_map(|name| {
+            let Some(node) = self.sim.handle(name) else {
+                return Some(format!("{name} is not running"));
+            };
+            // The entities of an `App` have checks of their own.
+            let unserved = (!self.is_app).then(|| node.unserved()).flatten();
+            match (node.state(), node.leader()) {
+                (NodeState::Operational, _) => unserved.filter(|it| !self.allowed.has_failure(it)),
+                (state, None) => Some(format!("{name} is {state}, and knows no leader")),
+                (state, Some(_)) => unserved.or_else(|| Some(format!("{name} is {state}"))),
+            }
+        })
     }
 
     /// A fault at the very end takes a step to show.
@@ -196,9 +277,10 @@ impl Run {
             let end = self.sim.end(node);
             if end.is_some() || !self.sim.is_up(node) {
                 lock(&self.balancer).servers.remove(node);
+                self.stale_until = self.sim.elapsed() + CONNECTION_LIFETIME;
             }
             match end {
-                // It was still leaving when the faults ended.
+                // The program itself may have made it leave.
                 Some(End::Left) if self.have_faults_ended() => self.sim.restart(node, Disk::Kept),
                 Some(End::Failed(reason) | End::Refused(reason)) => {
                     return Err(self.failure(format!("{node} stopped: {reason}")));
@@ -211,15 +293,26 @@ impl Run {
     }
 
     /// Does what the test has asked for in the last step, and tells it the state of the cluster.
-    fn serve_test(&mut self, control: &mut Control) {
+    fn serve_test(&mut self, control: &mut Control) -> Result<(), Failure> {
         if control.has_test_ended && self.sim.elapsed() < self.faults_end {
             self.faults_end = self.sim.elapsed();
             self.sim.end_faults();
         }
+        let was_stable = control.is_stable;
         control.is_stable = self.have_faults_ended()
             && !self.sim.has_faults()
             && self.rollout.borrow().is_complete()
-            && self.sim.is_operational();
+            && (self.is_app || self.sim.elapsed() > self.stale_until)
+            && self.obstacle().is_none();
+        if control.is_stable && !was_stable {
+            // A call on a stream to a crashed node would be ambiguous, although the faults have ended.
+            control
+                .service_client
+                .iter()
+                .for_each(Client::close_idle_streams);
+        }
+        set_calm(control.is_stable && control.aiming == 0);
+        self.check_recovery(control)?;
         let has_just_healed = control.is_stable && !std::mem::replace(&mut control.is_healed, true);
         if control.is_healed {
             self.sim.allow_aimed_faults(control.aiming > 0);
@@ -236,6 +329,24 @@ impl Run {
                 .values()
                 .for_each(|node| node.set_skipped(self.skipped));
         }
+        Ok(())
+    }
+
+    /// An `App` has longer to recover, because its nodes may have to copy their entities.
+    fn check_recovery(&mut self, control: &Control) -> Result<(), Failure> {
+        let now = self.sim.elapsed();
+        if self.is_app || control.is_stable || !self.have_faults_ended() {
+            self.last_excused = now;
+        }
+        if now - self.last_excused < RECOVERY_TIMEOUT {
+            return Ok(());
+        }
+        let obstacle = self
+            .obstacle()
+            .unwrap_or_else(|| "a move of shards cannot be undone".to_owned());
+        Err(self.failure(format!(
+            "the service does not work {RECOVERY_TIMEOUT:?} after the faults have ended\n{obstacle}"
+        )))
     }
 
     fn failure(&self, reason: String) -> Failure {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use funk::NodeId;
 use funk::runtime::Environment;
+use funk::{Client, NodeId};
 use funk_sim::runner::{note, note_skip, running_handlers, warn};
 use funk_state::EntityClient;
 use funk_state::internal::time::{DueWork, TimeControl};
@@ -40,6 +40,8 @@ pub(super) struct Control {
     pub(super) is_stable: bool,
     pub(super) nodes: BTreeMap<NodeId, TimeControl>,
     pub(super) shards: u32,
+    /// The client of a service on the core, once the test has begun.
+    pub(super) service_client: Option<Client>,
     /// How far the test wants the wall clocks advanced, in total.
     pub(super) skipped: Duration,
     /// How many calls of [`TestCluster::skip`] and [`TestCluster::settle`] are running. Faults are aimed during those too.
@@ -56,6 +58,7 @@ pub(super) struct Control {
 pub struct TestCluster {
     pub(super) http: HttpClient,
     pub(super) client: EntityClient,
+    pub(super) service_client: Client,
     pub(super) environment: Environment,
     pub(super) control: Arc<Mutex<Control>>,
 }
@@ -66,7 +69,12 @@ impl TestCluster {
         &self.http
     }
 
-    /// A client for typed messages and subscriptions.
+    /// A client for the services on the core, and for the typed messages of a [`Keeper`](funk::typed::Keeper).
+    pub fn service_client(&self) -> &Client {
+        &self.service_client
+    }
+
+    /// A client for the typed messages and subscriptions of entities.
     pub fn client(&self) -> &EntityClient {
         &self.client
     }

@@ -9,10 +9,14 @@ mod panics;
 mod planted_bugs;
 mod process;
 mod reports;
+mod service_verdicts;
 mod simulated_time;
 mod simulation;
 mod verdicts;
 // With `test = true` in the manifest, cargo would no longer build the programs.
+#[path = "../../examples/invoices/main.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod invoices;
 #[path = "../../examples/shop.rs"]
 #[allow(dead_code, reason = "its `main`")]
 mod shop;
@@ -26,6 +30,17 @@ fn the_readme_shows_the_shop_as_it_is() {
     let is_shown = include_str!("../../../README.md").contains(&format!("```rust\n{program}```\n"));
     assert!(is_shown, "copy cluster/examples/shop.rs into README.md");
     assert!(program.lines().count() < 45);
+}
+
+#[test]
+fn the_manual_shows_the_whole_test_of_the_invoices_and_it_is_short() {
+    let test = include_str!("../../examples/invoices/simulation.rs");
+    let page = include_str!("../../../docs/building/simulating-services.md");
+    assert!(
+        page.contains(&format!("```rust\n{test}```\n")),
+        "copy cluster/examples/invoices/simulation.rs into that page"
+    );
+    assert!(test.lines().count() <= 60);
 }
 
 #[test]

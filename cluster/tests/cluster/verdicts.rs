@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
+use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::{Check, TestCluster};
 use funk_cluster::{App, Entity, Index, Kind, Message, RetryPolicy, cloned, key};
 use tokio::sync::oneshot;
@@ -177,22 +178,63 @@ fn a_rollout_runs_both_programs_side_by_side() {
 }
 
 fn panic_in_a_task(_: &mut Entity<u64>) {
-    // Dropping any of these tasks wakes several others.
+    // Dropping any of these tasks wakes several others: tasks of `tokio::spawn` wake the node's, and the reverse.
+    let node = Environment::current();
     for _ in 0..8 {
-        let (senders, receivers): (Vec<_>, Vec<_>) =
-            (0..8).map(|_| oneshot::channel::<()>()).unzip();
-        tokio::spawn(async move {
-            let _senders = senders;
-            std::future::pending::<()>().await
-        });
-        receivers
-            .into_iter()
-            .for_each(|receiver| drop(tokio::spawn(receiver)));
+        let (holder, waiters) = holder_and_waiters();
+        tokio::spawn(holder);
+        waiters.into_iter().for_each(|it| drop(node.spawn(it)));
+        let (holder, waiters) = holder_and_waiters();
+        node.spawn(holder);
+        waiters.into_iter().for_each(|it| drop(tokio::spawn(it)));
     }
     tokio::spawn(async {
         tokio::time::sleep(Duration::from_millis(1)).await;
         panic!("in a task")
     });
+}
+
+/// Dropping the future wakes all of the receivers.
+fn holder_and_waiters() -> (impl Future<Output = ()>, Vec<oneshot::Receiver<()>>) {
+    let (senders, receivers): (Vec<_>, _) = (0..8).map(|_| oneshot::channel()).unzip();
+    let holder = async move {
+        let _senders = senders;
+        std::future::pending().await
+    };
+    (holder, receivers)
+}
+
+/// Tokio may abort the process if its own tasks wake each other then, so this test runs itself in another.
+#[test]
+fn a_panic_beside_tasks_of_tokio_that_wake_each_other_names_its_seed() {
+    const IS_CHILD: &str = "FUNK_TEST_IS_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        let spawn = |number: &mut Entity<u64>| {
+            for _ in 0..8 {
+                let (holder, waiters) = holder_and_waiters();
+                tokio::spawn(holder);
+                waiters.into_iter().for_each(|it| drop(tokio::spawn(it)));
+            }
+            panic_in_a_task(number);
+        };
+        let check = Check::new(7..8).fault_duration(Duration::ZERO);
+        return check
+            .run(|| (), move |_| numbers(Kind::new("k"), spawn), post_once)
+            .unwrap();
+    }
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .env(IS_CHILD, "1")
+        .env_remove("FUNK_SIM_SEEDS")
+        .output()
+        .unwrap();
+    let output = String::from_utf8([child.stdout, child.stderr].concat()).unwrap();
+    assert!(!child.status.success());
+    let mut lines = output.lines();
+    assert!(
+        lines.any(|line| line.starts_with("seed 7") && line.ends_with("panicked: in a task")),
+        "{output}"
+    );
 }
 
 #[tokio::test]

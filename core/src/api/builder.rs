@@ -272,9 +272,10 @@ impl Builder {
 
     /// Sets where the node keeps its log: in memory by default, so that it is lost when the node stops.
     ///
-    /// Use [`Storage::dir`] for a cluster that must survive a restart of all its processes. A non-member has no log.
+    /// Use [`Storage::dir`] for a cluster of several nodes. With logs in memory, it has no leader any more once a majority of its voters
+    /// restarts within a short time. A non-member has no log.
     pub fn storage(mut self, storage: Storage) -> Self {
-        self.parts.storage = storage;
+        self.parts.storage = Some(storage);
         self
     }
 
@@ -282,6 +283,13 @@ impl Builder {
     /// default. A snapshot of more than 4 MiB also waits until the log has grown by as much.
     pub fn snapshot_every(mut self, entries: u64) -> Self {
         self.settings.snapshot_every = entries;
+        self
+    }
+
+    /// Calls `hook` once the node runs, with a handle that does not keep it running. Start the program's own tasks here, with
+    /// [`Environment::spawn`](crate::runtime::Environment::spawn), so that a simulation starts them too.
+    pub fn on_start(mut self, hook: impl FnOnce(&Cluster) + Send + Sync + 'static) -> Self {
+        self.parts.on_start.push(Box::new(hook));
         self
     }
 

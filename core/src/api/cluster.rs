@@ -19,6 +19,7 @@ use crate::node::{Command, Ending, routing};
 use crate::raft::Urgency;
 use crate::raft::combined_state::application_entry;
 use crate::storage::StorageError;
+use crate::telemetry::simulated;
 use crate::types::call::{Answer, CallError, ProposeError, Proposed, Request};
 use crate::types::cordons::Cordon;
 use crate::types::events::{Event, MemberState, NodeState, Role};
@@ -305,13 +306,13 @@ impl Cluster {
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        let propose = proposals::propose(
-            &self.node,
-            None,
-            application_entry(bytes.into()),
-            Urgency::Immediate,
-        );
-        self.node.environment.scope(propose).await
+        let entry = bytes.into();
+        let trace = simulated::begin_proposal(None, &entry);
+        let entry = application_entry(entry);
+        let propose = proposals::propose(&self.node, None, entry, Urgency::Immediate);
+        let result = self.node.environment.scope(propose).await;
+        simulated::end_proposal(&trace, &result);
+        result
     }
 
     /// Sets how much load each shard carries relative to the others, for the whole cluster: one weight for each shard,
@@ -544,7 +545,7 @@ impl Cluster {
             .unwrap_or(false)
     }
 
-    fn serves_its_shards(&self) -> bool {
+    pub(crate) fn serves_its_shards(&self) -> bool {
         let (routes, table) = (self.node.routes.load(), self.node.table.load());
         let mut owned = routes.map.owned_by(&self.node.instance);
         owned.all(|(shard, _)| table.is_open(shard))

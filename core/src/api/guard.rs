@@ -14,6 +14,7 @@ use crate::node::Node;
 use crate::node::routing::{Entry, Handle, Resumption, TableRef};
 use crate::node::rpc::proposals;
 use crate::raft::Urgency;
+use crate::telemetry::simulated;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{ProposeError, Proposed};
 use crate::types::ids::{Epoch, ShardId};
@@ -346,9 +347,12 @@ impl ShardGuard {
             return Err(ProposeError::Lapsed);
         }
         let guard = Some((self.shard(), self.epoch()));
-        let node = self.node();
-        let propose = proposals::propose(node, guard, bytes.into(), Urgency::Immediate);
-        node.environment.scope(propose).await
+        let (node, entry) = (self.node(), bytes.into());
+        let trace = simulated::begin_proposal(guard, &entry);
+        let propose = proposals::propose(node, guard, entry, Urgency::Immediate);
+        let result = node.environment.scope(propose).await;
+        simulated::end_proposal(&trace, &result);
+        result
     }
 }
 

@@ -12,8 +12,10 @@ mod health;
 pub mod internal;
 pub(crate) mod liveness;
 pub mod log;
+mod reasons;
 pub mod service;
 pub(crate) mod shutdown;
 #[cfg(feature = "signal")]
 pub(crate) mod signals;
 pub mod typed;
+pub(crate) mod waiting;

@@ -55,12 +55,33 @@ impl ServiceRequest {
     }
 }
 
+/// What `?` turns into a [`ServiceError`] or an [`AcquireError`]: a text, or an error of a call, a proposal or a `FencedDir`.
+///
+/// For any other error, write `.map_err(|error| error.to_string())?`.
+///
+/// ```
+/// use funk::{AcquireError, FencedDir, OwnedShard};
+///
+/// async fn load(dir: &FencedDir, owned: OwnedShard) -> Result<String, AcquireError> {
+///     let bytes = dir.read("notes", owned.epoch).await?.unwrap_or_default();
+///     Ok(String::from_utf8(bytes).map_err(|error| error.to_string())?)
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a text, so it cannot become the error of a service",
+    label = "convert it first: `.map_err(|error| error.to_string())?`"
+)]
+pub trait Reason: Into<String> {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Into<String>> Reason for T {}
+
 /// An error of the service's own. Its bytes reach the caller as
 /// [`CallError::Service`](crate::call::CallError::Service).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServiceError(pub Bytes);
 
-impl<T: Into<String>> From<T> for ServiceError {
+impl<T: Reason> From<T> for ServiceError {
     fn from(text: T) -> Self {
         Self(Bytes::from(text.into()))
     }
@@ -86,7 +107,7 @@ impl fmt::Display for AcquireError {
 
 impl std::error::Error for AcquireError {}
 
-impl<T: Into<String>> From<T> for AcquireError {
+impl<T: Reason> From<T> for AcquireError {
     fn from(reason: T) -> Self {
         Self {
             shards: Vec::new(),
@@ -318,6 +339,12 @@ pub trait Service: Send + Sync + 'static {
     fn is_resumable(&self) -> bool {
         false
     }
+
+    /// The names of its typed messages, for the reports of simulations.
+    #[doc(hidden)]
+    fn message_names(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
 }
 
 /// [`Service`] as a trait object.
@@ -338,6 +365,9 @@ pub(crate) trait ErasedService: Send + Sync {
     ) -> BoxFuture<'static, ()>;
     fn ready(self: Arc<Self>) -> BoxFuture<'static, bool>;
     fn resumes(&self) -> bool;
+    fn messages(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
 }
 
 impl<S: Service> ErasedService for S {
@@ -370,6 +400,10 @@ impl<S: Service> ErasedService for S {
 
     fn resumes(&self) -> bool {
         self.is_resumable()
+    }
+
+    fn messages(&self) -> Vec<&'static str> {
+        self.message_names()
     }
 }
 

@@ -61,34 +61,20 @@ fn list(errors: &[ConfigError]) -> String {
 type StartHook = Box<dyn FnOnce(&crate::api::handle::Cluster) + Send + Sync>;
 
 /// The parts of a node's configuration that are not plain values.
+#[derive(Default)]
 pub(crate) struct Parts {
     pub(crate) services: BTreeMap<String, Arc<dyn ErasedService>>,
     /// Those of the services that prepare or transfer shards.
     pub(crate) movers: BTreeMap<String, Mover>,
     pub(crate) state: Option<Box<dyn ReplicatedState>>,
     pub(crate) extension_state: Option<Arc<dyn ExtensionState>>,
-    pub(crate) storage: Storage,
+    /// `None` if the program has not chosen one.
+    pub(crate) storage: Option<Storage>,
     pub(crate) on_start: Vec<StartHook>,
     /// The conditions with which the node starts.
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
     pub(crate) boot: Option<BootId>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
-}
-
-impl Default for Parts {
-    fn default() -> Self {
-        Self {
-            services: BTreeMap::new(),
-            movers: BTreeMap::new(),
-            conditions: BTreeMap::new(),
-            state: None,
-            extension_state: None,
-            storage: Storage::memory(),
-            on_start: Vec::new(),
-            boot: None,
-            observer: None,
-        }
-    }
 }
 
 /// A configuration that passed all checks.

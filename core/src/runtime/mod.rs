@@ -30,6 +30,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
+mod abandonment;
 pub(crate) mod dns;
 mod essential;
 pub(crate) mod raft;
@@ -99,6 +100,7 @@ struct Gate {
     births: AtomicU64,
     /// What tasks that panicked said.
     panics: Mutex<Vec<String>>,
+    tasks: Arc<abandonment::Tasks>,
 }
 
 impl fmt::Debug for Environment {
@@ -192,9 +194,9 @@ impl Environment {
         F::Output: Send + 'static,
     {
         // What a task is wrapped in is compiled for each type of future, and there are a hundred. On the heap they have one.
-        match self.1 {
-            None => tokio::spawn(self.scope(future.boxed())),
-            Some(_) => tokio::spawn(self.task(future.boxed())),
+        match (&self.1, &self.0.gate) {
+            (None, None) => tokio::spawn(self.scope(future.boxed())),
+            _ => tokio::spawn(self.task(future.boxed())),
         }
     }
 
@@ -207,8 +209,12 @@ impl Environment {
     }
 
     fn adopt<T: Send + 'static>(&self, task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
-        match &self.1 {
+        let task = match &self.1 {
             Some(group) => group.adopt(task),
+            None => task,
+        };
+        match &self.0.gate {
+            Some(gate) => gate.tasks.track(task),
             None => task,
         }
     }
@@ -481,6 +487,14 @@ impl Environment {
         gate.map_or_else(Vec::new, |gate| {
             std::mem::take(&mut *gate.panics.lock().unwrap_or_else(PoisonError::into_inner))
         })
+    }
+
+    /// Wakes all tasks of a simulated node. While they are abandoned, a task that is dropped runs no destructors.
+    #[doc(hidden)]
+    pub fn set_abandoned(&self, is_abandoned: bool) {
+        if let Some(gate) = &self.0.gate {
+            gate.tasks.set_abandoned(is_abandoned);
+        }
     }
 
     /// The same span on the clock that timers run on.

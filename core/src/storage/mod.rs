@@ -141,6 +141,10 @@ impl Storage {
         slot.as_ref()?.stores.origin().map(|origin| origin.cluster)
     }
 
+    pub(crate) fn is_dir(&self) -> bool {
+        matches!(self.medium, Medium::Files(Location::Dir(_)))
+    }
+
     pub(crate) fn has_files(&self) -> bool {
         matches!(self.medium, Medium::Files(_))
     }

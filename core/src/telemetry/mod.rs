@@ -6,6 +6,7 @@ pub mod health;
 pub(crate) mod map_history;
 pub(crate) mod metrics;
 pub(crate) mod plan;
+pub(crate) mod simulated;
 pub(crate) mod spans;
 pub mod status;
 pub(crate) mod traffic;

@@ -156,6 +156,10 @@ impl StreamPool {
         }
     }
 
+    pub(crate) fn close_idle(&self) {
+        let _closed = std::mem::take(&mut self.idle().streams);
+    }
+
     /// Wraps a stream that was just opened, directly or through a relay.
     pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
         let serves_one = self.kind == StreamKind::Propose && peer.version < since::POOLED_PROPOSALS;

@@ -45,6 +45,18 @@ pub(super) enum Phase {
     AfterAction,
     BeforeCommit,
     AfterCommit,
+    /// A service on the core has returned its reply, and that is not sent yet.
+    BeforeReply,
+    BeforeHook,
+    /// The next owner has an older copy of the shard's state, and the last changes are not sent yet.
+    BeforeFinalExport,
+    /// A hook has returned, and the node has not acted on that yet.
+    AfterHook,
+    DuringProposal,
+    /// A write is on its way to the mock of an outside store.
+    DuringWrite,
+    /// The node has just become the leader.
+    AfterElection,
     /// The program has marked it.
     Marked,
 }
@@ -59,7 +71,33 @@ impl Phase {
             Self::AfterAction => ("after-action", 0.6),
             Self::BeforeCommit => ("before-commit", 0.6),
             Self::AfterCommit => ("after-commit", 0.1),
+            Self::BeforeReply => ("before-reply", 0.3),
+            Self::BeforeHook => ("before", 0.15),
+            Self::BeforeFinalExport => ("before", 0.8),
+            Self::AfterHook => ("after", 0.15),
+            Self::DuringProposal => ("during", 0.3),
+            Self::DuringWrite => ("during", 0.8),
+            Self::AfterElection => ("after-election", 0.3),
             Self::Marked => ("moment", 0.7),
+        }
+    }
+
+    /// The kinds of faults that a seed chooses from.
+    fn kinds(self, theme: Theme) -> &'static [Kind] {
+        // A move would only wait for a hook or a write.
+        let ignores_moves = matches!(
+            self,
+            Self::BeforeHook
+                | Self::BeforeFinalExport
+                | Self::AfterHook
+                | Self::DuringProposal
+                | Self::DuringWrite
+                | Self::AfterElection
+        );
+        match theme {
+            Theme::Moves if ignores_moves => &[Kind::Pause],
+            Theme::Moves => &KINDS_WITHOUT_CRASH,
+            Theme::AimedCrashes | Theme::Disorder => &KINDS,
         }
     }
 }
@@ -75,6 +113,8 @@ pub(crate) struct Aim {
     /// The seed, if this run chooses faults.
     pub(super) seed: Option<u64>,
     pub(super) chosen: Vec<Fault>,
+    /// How many faults have begun at their times. Aimed ones do not count.
+    pub(crate) timed: usize,
     visits: BTreeMap<String, u32>,
     next_choice: Duration,
 }
@@ -93,8 +133,8 @@ impl Aim {
             .iter()
             .find(|known| known.as_str() == node)?
             .clone();
-        let (phase, share) = phase.describe();
-        let moment = format!("{phase} {label}").trim_end().to_owned();
+        let (name, _) = phase.describe();
+        let moment = format!("{name} {label}").trim_end().to_owned();
         let visits = self.visits.entry(moment.clone()).or_default();
         *visits += 1;
         let target = Target {
@@ -107,7 +147,7 @@ impl Aim {
             .find(|fault| fault.target.as_ref() == Some(&target));
         let mut fault = planned
             .cloned()
-            .or_else(|| self.choose(now, target, share))?;
+            .or_else(|| self.choose(now, target, phase))?;
         fault.nodes = vec![node];
         self.due.push(fault.clone());
         Some(fault)
@@ -128,7 +168,8 @@ impl Aim {
     }
 
     /// Each seed picks some of the moments, and hits each once. So a rare moment is hit as often as a frequent one.
-    fn choose(&mut self, now: Duration, target: Target, share: f64) -> Option<Fault> {
+    fn choose(&mut self, now: Duration, target: Target, phase: Phase) -> Option<Fault> {
+        let (_, share) = phase.describe();
         let mix = |hash, byte| scramble(hash) ^ u64::from(byte);
         let mut random = Random::new(target.moment.bytes().fold(self.seed?, mix));
         let was_hit = self
@@ -147,11 +188,7 @@ impl Aim {
         if u64::from(target.visit) < random.pick(&[1, 1, 1, 1, 1, 2, 3, 6]) {
             return None;
         }
-        let kind = random.pick(if Theme::of(self.seed?) == Theme::Moves {
-            &KINDS_WITHOUT_CRASH
-        } else {
-            &KINDS
-        });
+        let kind = random.pick(phase.kinds(Theme::of(self.seed?)));
         let millis = match kind {
             // Long enough for another node to take over.
             Kind::Pause | Kind::Move => random.between(600, 1_200),
@@ -197,12 +234,20 @@ pub async fn moment(name: &str) {
         let counts = run.coverage.counts(&format!("moment {label}"));
         counts.runs += 1;
         fault.iter().for_each(|fault| counts.hit(fault.kind));
-        run.push(Some(node), Topic::Note, "", format!("moment {name:?}"));
+        run.push_in_activity(Some(node), Topic::Note, format!("moment {name:?}"));
         fault
     });
     if let Some(fault) = fault.flatten() {
         hold(&fault).await;
     }
+}
+
+/// Offers the moment at which the running node has become the leader. The node is not held there.
+pub(crate) fn elected() {
+    with(|run| {
+        let node = run.runtimes.running_node()?;
+        run.aim.visit(run.now, &node, Phase::AfterElection, "")
+    });
 }
 
 /// A name as it stands in a list of faults. Numbers and ids become `*`, so that `page-1` and `page-2` are one handler.

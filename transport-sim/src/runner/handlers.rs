@@ -2,21 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::time::Duration;
 
-use funk_history::trace::{self, Activity, Handler, Hold, Source, Stage};
+use funk_history::trace::{self, Activity, Called, Handler, Hold, Source, Stage};
 
 use super::aim::{Phase, hold, label};
 use super::recording::{Recording, with};
-use super::timeline::Topic;
+use super::summary::is_of_core;
+use super::timeline::{ALL_SHARDS, Topic};
 use crate::fault_list::{Fault, Kind};
 
 /// Of a state or an error in the timeline.
 const MAX_TEXT_BYTES: usize = 300;
 
 #[derive(Default)]
-pub(super) struct Handlers {
+pub(crate) struct Handlers {
     running: BTreeMap<u64, Running>,
     begun: u64,
+    /// The activity whose code is running, or 0.
+    current: u64,
     /// The node that has last served each key.
     owners: BTreeMap<String, String>,
 }
@@ -29,12 +33,31 @@ struct Running {
     label: String,
     /// Whether an aimed fault has been counted for it in this step.
     is_target: bool,
+    begun: Duration,
+    /// Whether it began after the cluster had recovered.
+    began_calm: bool,
+    /// The shards that its lines concern.
+    shards: Vec<u32>,
 }
 
 impl Handlers {
     pub(super) fn labels(&self) -> Vec<String> {
         let labels = self.running.values().map(|running| running.label.clone());
         BTreeSet::from_iter(labels).into_iter().collect()
+    }
+
+    /// The key and the shards of the activity whose code is running.
+    pub(super) fn current_subject(&self) -> (String, Vec<u32>) {
+        let current = self.running.get(&self.current);
+        current.map_or_else(Default::default, |it| {
+            (it.activity.key.clone(), it.shards.clone())
+        })
+    }
+
+    /// The key of the activity that began last, if a fault is aimed at it.
+    pub(crate) fn key_of_latest_if_hit(&self) -> Option<String> {
+        let latest = self.running.get(&self.begun)?;
+        latest.is_target.then(|| latest.activity.key.clone())
     }
 }
 
@@ -54,51 +77,119 @@ impl trace::Observer for Observer {
     fn reach(&self, activity: u64, stage: Stage) -> Option<Hold> {
         with(|run| run.reach(activity, stage))?.as_ref().map(hold)
     }
+
+    fn switch_to(&self, activity: u64) -> u64 {
+        with(|run| std::mem::replace(&mut run.handlers.current, activity)).unwrap_or(0)
+    }
+
+    fn called(&self, key: String, outcome: Called) {
+        with(|run| {
+            let (topic, text) = match outcome {
+                Called::Answered(owner) => {
+                    let text = format!("gets the reply of {owner}");
+                    run.answered_by = Some(owner);
+                    (Topic::Handler, text)
+                }
+                Called::Failed(error) => (
+                    Topic::Error,
+                    format!("gets an error: {}", shortened(&error)),
+                ),
+            };
+            run.push(
+                run.runtimes.running_node(),
+                topic,
+                &key,
+                text.replace(char::is_control, " "),
+            );
+        });
+    }
 }
 
 impl Recording {
-    fn begin_activity(&mut self, activity: Activity) -> Option<u64> {
+    fn begin_activity(&mut self, mut activity: Activity) -> Option<u64> {
         let node = self.runtimes.running_node()?;
         let label = label(&self.coverage.identify(&activity));
         self.coverage.counts(&label).runs += 1;
-        let previous = self
-            .handlers
-            .owners
-            .insert(activity.key.clone(), node.clone());
-        let moved_from = previous.filter(|previous| *previous != node && !activity.key.is_empty());
-        let mut text = "begins".to_owned();
-        if activity.attempt > 1 {
-            text += &format!(", attempt {}", activity.attempt);
+        let source = activity.handler.source;
+        let mut shards = Vec::from_iter(activity.shards.iter().map(|(shard, _)| *shard));
+        let mut moved_from = None;
+        match source {
+            Source::Proposal | Source::Write => {
+                (activity.key, shards) = self.handlers.current_subject()
+            }
+            Source::Hook if activity.handler.name == "restore" => shards.push(ALL_SHARDS),
+            _ if activity.key.is_empty() => {}
+            _ => {
+                let previous = self
+                    .handlers
+                    .owners
+                    .insert(activity.key.clone(), node.clone());
+                moved_from = previous.filter(|previous| *previous != node);
+            }
         }
-        if let Some(previous) = &moved_from {
-            text += &format!("; the key has moved from {previous}");
-        }
-        let phase = match (moved_from, activity.handler.source) {
-            (_, Source::Step) => Phase::DuringAction,
-            (Some(_), _) => Phase::AfterMove,
-            (None, _) => Phase::During,
+        let text = describe_begin(&activity, moved_from.as_deref());
+        let phase = match (moved_from, source) {
+            (_, Source::Hook) => None,
+            (_, Source::Step) => Some(Phase::DuringAction),
+            (_, Source::Proposal) => Some(Phase::DuringProposal),
+            (_, Source::Write) => Some(Phase::DuringWrite),
+            (Some(_), _) => Some(Phase::AfterMove),
+            (None, _) => Some(Phase::During),
         };
         let running = Running {
             activity,
             node,
             label,
             is_target: false,
+            begun: self.now,
+            began_calm: self.evidence.is_calm,
+            shards,
         };
         self.describe(&running, Topic::Handler, &text);
         self.handlers.begun += 1;
         let number = self.handlers.begun;
         self.handlers.running.insert(number, running);
         // The handler is not held, so the fault finds it where it first waits.
-        self.visit(number, phase);
+        if let Some(phase) = phase {
+            self.visit(number, phase);
+        }
         Some(number)
+    }
+
+    /// Records how an activity of a service on the core has ended.
+    fn add_evidence(&mut self, running: &Running, stage: &Stage) {
+        let Activity { handler, key, .. } = &running.activity;
+        let evidence = &mut self.evidence;
+        let was_calm = running.began_calm && evidence.is_calm;
+        match (handler.source, stage) {
+            (Source::Service, Stage::Ended(_)) => evidence.add_success(was_calm, key),
+            (Source::Service, Stage::Failed(error)) => evidence.served.add(was_calm, Err(error)),
+            (Source::Service, Stage::Dropped) => {
+                evidence.add_cut_off(was_calm, key, &running.label, self.now - running.begun)
+            }
+            (Source::Proposal | Source::Write, Stage::Ended(_)) => evidence.has_written = true,
+            _ => {}
+        }
     }
 
     fn reach(&mut self, number: u64, stage: Stage) -> Option<Fault> {
         let running = self.handlers.running.get(&number)?.clone();
-        let (mut fault, is_step) = (None, running.activity.handler.source == Source::Step);
+        self.add_evidence(&running, &stage);
+        let mut fault = None;
         match stage {
-            Stage::Returned if is_step => return self.visit(number, Phase::AfterAction),
-            Stage::Returned => return self.visit(number, Phase::BeforeCommit),
+            Stage::Entered if running.activity.handler.name == "final-export" => {
+                return self.visit(number, Phase::BeforeFinalExport);
+            }
+            Stage::Entered => return self.visit(number, Phase::BeforeHook),
+            Stage::Returned => {
+                let phase = match running.activity.handler.source {
+                    Source::Step => Phase::AfterAction,
+                    Source::Service => Phase::BeforeReply,
+                    Source::Hook => Phase::AfterHook,
+                    _ => Phase::BeforeCommit,
+                };
+                return self.visit(number, phase);
+            }
             Stage::Writes(content) => {
                 self.describe(
                     &running,
@@ -171,10 +262,40 @@ impl Recording {
 
     fn describe(&mut self, running: &Running, topic: Topic, text: &str) {
         let Activity { handler, key, .. } = &running.activity;
-        let text =
-            format!("{} {} {text}", handler.source, handler.name).replace(char::is_control, " ");
-        self.push(Some(running.node.clone()), topic, key, text);
+        let text = match is_of_core(handler.source) {
+            true => format!("{} {text}", running.label),
+            false => format!("{} {} {text}", handler.source, handler.name),
+        };
+        let (node, shards) = (Some(running.node.clone()), running.shards.clone());
+        self.push_for_shards(
+            node,
+            topic,
+            key,
+            shards,
+            text.replace(char::is_control, " "),
+        );
     }
+}
+
+fn describe_begin(activity: &Activity, moved_from: Option<&str>) -> String {
+    let mut text = "begins".to_owned();
+    if activity.attempt > 1 {
+        text += &format!(", attempt {}", activity.attempt);
+    }
+    let shards = activity.shards.iter().map(|(shard, token)| match token {
+        Some(token) => format!("shard {shard} (token {token})"),
+        None => format!("shard {shard}"),
+    });
+    if !activity.shards.is_empty() {
+        text += &format!(" on {}", shortened(&Vec::from_iter(shards).join(", ")));
+    }
+    if !activity.detail.is_empty() {
+        text += &format!(" {}", shortened(&activity.detail));
+    }
+    if let Some(previous) = moved_from {
+        text += &format!("; the key has moved from {previous}");
+    }
+    text
 }
 
 /// A long text ends with its hash, so that two runs still differ in the line in which their states do.

@@ -4,6 +4,7 @@
 
 mod aim;
 mod divergence;
+mod evidence;
 mod handlers;
 mod page;
 pub(crate) mod recording;
@@ -16,8 +17,10 @@ mod sweep;
 mod timeline;
 mod watchdog;
 
+pub(crate) use aim::elected;
 pub use aim::moment;
 pub use divergence::Divergence;
+pub use evidence::{service_problems, set_calm};
 pub use recording::{note, note_fault, note_skip, running_handlers, warn};
 pub use report::Report;
 pub(crate) use report::Standalone;

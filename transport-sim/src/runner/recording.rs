@@ -10,9 +10,10 @@ use tracing::Dispatch;
 use tracing_subscriber::EnvFilter;
 
 use super::aim::Aim;
+use super::evidence::Evidence;
 use super::handlers::{Handlers, Observer};
 use super::summary::Coverage;
-use super::timeline::{Event, Timeline, Topic};
+use super::timeline::{Event, Timeline, Topic, WARNING};
 use crate::runtimes::Runtimes;
 use crate::simulation::is_killed;
 
@@ -32,15 +33,21 @@ static SUBSCRIBERS: LazyLock<[Dispatch; 2]> = LazyLock::new(|| [subscriber(), su
 
 #[derive(Default)]
 pub(crate) struct Recording {
-    pub(super) timeline: Timeline,
-    pub(super) handlers: Handlers,
+    pub(crate) seed: u64,
+    pub(crate) timeline: Timeline,
+    pub(crate) handlers: Handlers,
+    pub(crate) evidence: Evidence,
     pub(super) coverage: Coverage,
     pub(crate) aim: Aim,
     /// The panics during the run on threads that may be the program's.
     pub(crate) unowned_panics: Vec<String>,
     /// The simulated time at which the current step began.
-    pub(super) now: Duration,
-    pub(super) runtimes: Runtimes,
+    pub(crate) now: Duration,
+    pub(crate) runtimes: Runtimes,
+    /// The node that has answered the latest call, until a `History` takes it.
+    pub(crate) answered_by: Option<String>,
+    /// Whether a `Runner` tries many seeds, so that some of them can have unusual settings.
+    pub(crate) is_one_of_many: bool,
     /// Whether each event is also printed at once.
     pub(super) is_printed: bool,
 }
@@ -63,13 +70,31 @@ impl Recording {
         RECORDING.take().unwrap_or_default()
     }
 
-    pub(super) fn push(&mut self, node: Option<String>, topic: Topic, key: &str, text: String) {
+    pub(crate) fn push(&mut self, node: Option<String>, topic: Topic, key: &str, text: String) {
+        self.push_for_shards(node, topic, key, Vec::new(), text);
+    }
+
+    /// Adds a line with the key and the shards of the activity whose code is running, if there is one.
+    pub(super) fn push_in_activity(&mut self, node: Option<String>, topic: Topic, text: String) {
+        let (key, shards) = self.handlers.current_subject();
+        self.push_for_shards(node, topic, &key, shards, text);
+    }
+
+    pub(super) fn push_for_shards(
+        &mut self,
+        node: Option<String>,
+        topic: Topic,
+        key: &str,
+        shards: Vec<u32>,
+        text: String,
+    ) {
         let (at, key) = (self.now, key.to_owned());
         let event = Event {
             at,
             node,
             topic,
             key,
+            shards,
             text,
         };
         if self.is_printed {
@@ -100,7 +125,7 @@ pub fn note_skip(text: impl fmt::Display) {
 #[doc(hidden)]
 pub fn warn(text: &str) {
     if with(|run| run.coverage.warnings.insert(text.to_owned())) == Some(true) {
-        note_fault(format_args!("WARNING {text}"));
+        note_fault(format_args!("{WARNING} {text}"));
     }
 }
 
@@ -114,7 +139,7 @@ pub(crate) fn note_about(topic: Topic, text: impl fmt::Display) {
     if is_recording() {
         // Before the borrow: formatting may log.
         let text = text.to_string();
-        with(|run| run.push(run.runtimes.running_node(), topic, "", text));
+        with(|run| run.push_in_activity(run.runtimes.running_node(), topic, text));
     }
 }
 

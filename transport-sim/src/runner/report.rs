@@ -68,7 +68,11 @@ impl Standalone {
     /// Returns `None` if the run is recorded already.
     pub(crate) fn begin(seed: u64) -> Option<Self> {
         (!is_recording()).then(|| {
-            Recording::default().begin();
+            Recording {
+                seed,
+                ..Recording::default()
+            }
+            .begin();
             Self { seed, reason: None }
         })
     }
@@ -86,7 +90,10 @@ impl Drop for Standalone {
             };
             let mut report = Report::new(failure, Faults::default(), &run.timeline);
             report.can_replay = false;
-            eprintln!("{report}");
+            return eprintln!("{report}");
+        }
+        for warning in &run.coverage.warnings {
+            eprintln!("seed {}: warning: {warning}", self.seed);
         }
     }
 }

@@ -77,7 +77,9 @@ impl Run {
         // A replay prints its panic, with a backtrace if one is asked for.
         panics::set_quiet(!is_printed);
         let mut recording = Recording {
+            seed: trial.seed,
             is_printed,
+            is_one_of_many: true,
             ..Recording::default()
         };
         recording.aim.seed = aims.then_some(trial.seed);

@@ -35,18 +35,20 @@ const NOT_REPEATABLE: &str = "two runs of this seed differ. The usual causes are
 /// | `FUNK_SIM_FAULTS` | injects this [list](Faults) instead of each seed's |
 /// | `FUNK_LOG` | chooses the logs in the timeline, as `RUST_LOG` does; by default the program's own, from the level `info` |
 ///
-/// ```no_run
+/// ```
 /// use std::time::Duration;
+/// use funk::Storage;
 /// use funk_sim::runner::Runner;
 /// use funk_sim::{SimCluster, SimulationConfig};
 ///
-/// let outcome = Runner::new(0..100).run(|trial| {
-///     let mut sim = SimCluster::new(&SimulationConfig::new(trial.seed), |builder, _node| {
-///         builder.bootstrap_expect(3).shards(16) // and .service(..)
+/// let outcome = Runner::new(0..3).run(|trial| {
+///     let config = SimulationConfig { tick: Duration::from_millis(5), ..SimulationConfig::new(trial.seed) };
+///     let mut sim = SimCluster::new(&config, |builder, _node| {
+///         builder.bootstrap_expect(3).shards(16).storage(Storage::dir("data")) // and .service(..)
 ///     });
 ///     sim.start_many(trial.nodes.into());
 ///     assert!(sim.run_until_operational(Duration::from_secs(10))?);
-///     sim.inject(&trial.faults, trial.fault_duration).unwrap();
+///     sim.inject(&trial.faults, trial.fault_duration)?;
 ///     sim.run_for(trial.fault_duration)?;
 ///     assert!(sim.run_until_operational(Duration::from_secs(30))?);
 ///     Ok(sim.fingerprint())
@@ -61,6 +63,7 @@ pub struct Runner {
     budget: Option<Duration>,
     aims: bool,
     varies_machines: bool,
+    changes_leaders: bool,
     compares_runs: bool,
     faults: Option<Faults>,
     nodes: u8,
@@ -107,6 +110,7 @@ impl Runner {
             budget: None,
             aims: true,
             varies_machines: false,
+            changes_leaders: false,
             compares_runs: true,
             seeds: chosen.unwrap_or(seeds),
             faults: variable(FAULTS_VARIABLE, str::parse),
@@ -163,6 +167,15 @@ impl Runner {
         }
     }
 
+    /// Lets most seeds also have a leader that steps down and keeps running. A crash would end the tasks that it has forgotten to stop.
+    #[doc(hidden)]
+    pub fn change_leaders(self) -> Self {
+        Self {
+            changes_leaders: true,
+            ..self
+        }
+    }
+
     /// Accepts that two runs of a seed differ. A failure may then not repeat.
     pub fn allow_differences(self) -> Self {
         Self {
@@ -211,8 +224,9 @@ impl Runner {
                 &finding.timeline,
             )));
         }
-        let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
-        match self.budget.is_some() || !summary.coverage.warnings.is_empty() {
+        let mut summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
+        summary.warn_of_uninjected_faults();
+        match self.budget.is_some() || summary.coverage.needs_attention() {
             // Not `eprintln`, which the test harness hides if the test passes.
             true => {
                 let text = format!(
@@ -284,6 +298,9 @@ impl Runner {
             .faults
             .list
             .extend_from_slice(&first.recording.aim.chosen);
+        let timed = trial.faults.list.iter().filter(|it| it.target.is_none());
+        summary().planned_faults += timed.count();
+        summary().injected_faults += first.recording.aim.timed;
         summary().seeds.end += 1;
         summary().simulated += first.recording.now;
         summary().coverage.add(&first.recording.coverage);
@@ -318,6 +335,9 @@ impl Runner {
             }
             if self.varies_machines {
                 faults.add_machine_faults(seed, &names, self.fault_duration);
+            }
+            if self.changes_leaders {
+                faults.add_step_down(seed, self.fault_duration);
             }
             faults
         };

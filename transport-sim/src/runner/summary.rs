@@ -52,6 +52,12 @@ impl Coverage {
             let (method, path) = name.split_once(' ').unwrap_or_default();
             return format!("{source} {method} {}", self.route(path, key));
         }
+        if is_of_core(*source) {
+            self.declared
+                .entry(handler.clone())
+                .and_modify(|has_run| *has_run = true);
+            return core_name(handler);
+        }
         // One handler takes a message, whether it is asked or sent.
         let declared = if *source == Source::Call {
             Source::Message
@@ -111,6 +117,13 @@ impl Coverage {
         }
     }
 
+    /// Whether the summary must be shown even if the test passes.
+    pub(super) fn needs_attention(&self) -> bool {
+        let mut declared = self.declared.iter();
+        !self.warnings.is_empty()
+            || declared.any(|(handler, has_run)| !has_run && is_of_core(handler.source))
+    }
+
     pub(super) fn never_true(&self) -> Vec<&String> {
         self.conditions
             .iter()
@@ -118,6 +131,21 @@ impl Coverage {
             .map(|(name, _)| name)
             .collect()
     }
+}
+
+/// Whether the handler belongs to a service on the core, and not to entities or routes.
+pub(super) fn is_of_core(source: Source) -> bool {
+    matches!(
+        source,
+        Source::Service | Source::Hook | Source::Proposal | Source::Write
+    )
+}
+
+/// Such as `call default/Add`, `call default` or `proposal`.
+fn core_name(Handler { source, kind, name }: &Handler) -> String {
+    format!("{source} {kind}/{name}")
+        .trim_end_matches(['/', ' '])
+        .to_owned()
 }
 
 /// Whether a path fits a route such as `/orders/{id}` or `/files/{*rest}`.
@@ -147,21 +175,37 @@ pub struct Summary {
     /// Their simulated time, without what was skipped.
     pub simulated: Duration,
     pub(super) coverage: Coverage,
+    /// The faults that had a time.
+    pub(super) planned_faults: usize,
+    /// Those of them that have begun.
+    pub(super) injected_faults: usize,
 }
 
 impl Summary {
-    /// The routes and handlers of the program that no seed has run.
+    pub(super) fn warn_of_uninjected_faults(&mut self) {
+        let planned = self.planned_faults;
+        let missed = planned.saturating_sub(self.injected_faults);
+        if missed > 0 {
+            self.coverage.warnings.insert(format!(
+                "{missed} of {planned} planned faults were never injected; keep the test running until the faults have ended"
+            ));
+        }
+    }
+
+    /// The routes, handlers and hooks of the program that no seed has run.
     pub fn never_ran(&self) -> Vec<String> {
         let unused = self
             .coverage
             .declared
             .iter()
             .filter(|(_, has_run)| !**has_run);
-        let describe = |Handler { source, kind, name }: &Handler| match (source, name.is_empty()) {
-            (Source::Route, _) => format!("{source} {name}"),
-            (_, true) => format!("{source} {kind}/*"),
-            (_, false) => format!("{source} {kind}/{name}"),
-        };
+        let describe =
+            |handler @ Handler { source, kind, name }: &Handler| match (source, name.is_empty()) {
+                _ if is_of_core(*source) => core_name(handler),
+                (Source::Route, _) => format!("{source} {name}"),
+                (_, true) => format!("{source} {kind}/*"),
+                (_, false) => format!("{source} {kind}/{name}"),
+            };
         unused.map(|(handler, _)| describe(handler)).collect()
     }
 }

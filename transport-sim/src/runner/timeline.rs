@@ -15,6 +15,11 @@ const CONTEXT: usize = 8;
 /// An excerpt has the last so many lines about faults.
 const MAX_FAULT_LINES: usize = 20;
 
+/// Begins the line of a warning, which an excerpt always has.
+pub(super) const WARNING: &str = "WARNING";
+/// Among the shards of an event that concerns all of them.
+pub(super) const ALL_SHARDS: u32 = u32::MAX;
+
 /// What an event is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Topic {
@@ -39,6 +44,7 @@ pub(super) struct Event {
     pub(super) topic: Topic,
     /// Empty if it concerns no key.
     pub(super) key: String,
+    pub(super) shards: Vec<u32>,
     pub(super) text: String,
 }
 
@@ -54,9 +60,11 @@ impl fmt::Display for Event {
 }
 
 #[derive(Default)]
-pub(super) struct Timeline {
+pub(crate) struct Timeline {
     pub(super) events: VecDeque<Event>,
     pub(super) dropped: usize,
+    /// When the history of a key went wrong.
+    pub(crate) wrong_at: Option<Duration>,
 }
 
 impl Timeline {
@@ -106,19 +114,36 @@ impl Timeline {
         };
         let faults = find(&|event| event.topic == Topic::Fault);
         let mut shown = BTreeSet::from_iter(faults.into_iter().rev().take(MAX_FAULT_LINES));
+        shown.extend(find(&|event| {
+            event.topic == Topic::Fault && event.text.starts_with(WARNING)
+        }));
         for key in keys {
-            let own = find(&|event| event.key == *key);
+            let of_key = self
+                .events
+                .iter()
+                .find(|event| event.key == *key && !event.shards.is_empty());
+            let concerns_its_shard = |event: &Event| {
+                let mut shards = of_key.into_iter().flat_map(|it| [it.shards[0], ALL_SHARDS]);
+                event.key.is_empty() && shards.any(|shard| event.shards.contains(&shard))
+            };
+            let own = find(&|event| event.key == *key || concerns_its_shard(event));
             let last = |topic| own.iter().rposition(|at| self.events[*at].topic == topic);
             // What is repeated after a fault takes longer than what led to it.
-            let windows = [
-                (last(Topic::Hit), 2 * CONTEXT),
-                (last(Topic::Commit), 2),
-                (last(Topic::Error), 2),
-                (Some(own.len()), 0),
-            ];
-            for (centre, after) in windows {
+            let wrong = self
+                .wrong_at
+                .map(|time| own.partition_point(|at| self.events[*at].at <= time));
+            let windows = match wrong {
+                Some(_) => vec![(4 * CONTEXT, wrong, 0)],
+                None => vec![
+                    (CONTEXT, last(Topic::Hit), 2 * CONTEXT),
+                    (CONTEXT, last(Topic::Commit), 2),
+                    (CONTEXT, last(Topic::Error), 2),
+                    (CONTEXT, Some(own.len()), 0),
+                ],
+            };
+            for (before, centre, after) in windows {
                 shown.extend(centre.into_iter().flat_map(|centre| {
-                    &own[centre.saturating_sub(CONTEXT)..own.len().min(centre + after)]
+                    &own[centre.saturating_sub(before)..own.len().min(centre + after)]
                 }));
             }
         }

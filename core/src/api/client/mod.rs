@@ -25,6 +25,7 @@ use crate::node::rpc::orders;
 use crate::runtime::{Environment, dns};
 use crate::telemetry::event_log::PastEvent;
 use crate::telemetry::map_history::MapChange;
+use crate::telemetry::simulated;
 use crate::telemetry::spans::{self, CallStats};
 use crate::telemetry::status::{self, NodeStatus};
 use crate::transport::{LocalNode, PeerKind, Transport};
@@ -208,6 +209,12 @@ impl Client {
         self.0.calls_owners.store(false, Ordering::Relaxed);
     }
 
+    /// Closes the streams that no call uses. They may lead to nodes that have crashed. For simulations.
+    #[doc(hidden)]
+    pub fn close_idle_streams(&self) {
+        self.0.calls.close_idle();
+    }
+
     /// Sends `request` to the node that owns its shard and returns the response.
     ///
     /// # Errors
@@ -230,8 +237,10 @@ impl Client {
         let call = async move {
             let span = spans::call(&shared.name, &mut request, None);
             let mut stats = CallStats::begin(shared.environment.now());
+            let reported = simulated::Call::begin(&request);
             let call = shared.call(&request, &mut stats);
             let result = call.instrument(span.clone()).await;
+            reported.end(&result);
             spans::record_outcome(&span, &result, stats);
             (result, stats.attempts)
         };

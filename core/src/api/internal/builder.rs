@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crate::api::builder::Builder;
-use crate::api::cluster::Cluster;
 use crate::raft::extension_state::ExtensionState;
 use crate::testing::observer::Observer;
 use crate::types::conditions::{Condition, Effect};
@@ -43,12 +42,6 @@ impl Builder {
     /// Sets an observer that sees every step of the node's engine, for simulators and for debugging.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.parts.observer = Some(observer);
-        self
-    }
-
-    /// Calls `hook` once the node runs, with a handle that does not keep it running. For `funk-state`.
-    pub fn on_start(mut self, hook: impl FnOnce(&Cluster) + Send + Sync + 'static) -> Self {
-        self.parts.on_start.push(Box::new(hook));
         self
     }
 }

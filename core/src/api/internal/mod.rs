@@ -16,6 +16,8 @@
 
 mod builder;
 mod cluster;
+mod simulation;
+mod traced;
 
 use crate::api::typed::AskError;
 pub use crate::api::typed::encoding::{Unsendable, encode_checked};
@@ -24,6 +26,7 @@ pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
 use crate::types::call::CallError;
+pub use simulation::{Simulated, StorageChoice};
 
 /// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of
 /// `funk-state`, although neither crate depends on the other.
@@ -41,5 +44,14 @@ impl CallOutcome for CallError {
 impl CallOutcome for AskError {
     fn may_be_executed(&self) -> bool {
         Self::may_be_executed(self)
+    }
+}
+
+/// An error of an unknown type may come from a call that was executed.
+impl CallOutcome for Box<dyn std::error::Error + Send + Sync> {
+    fn may_be_executed(&self) -> bool {
+        let call = self.downcast_ref().map(CallError::may_be_executed);
+        let ask = || self.downcast_ref().map(AskError::may_be_executed);
+        call.or_else(ask).unwrap_or(true)
     }
 }

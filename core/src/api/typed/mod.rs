@@ -333,6 +333,10 @@ impl<K: Keeper> Typed<K> {
 }
 
 impl<K: Keeper> Service for Typed<K> {
+    fn message_names(&self) -> Vec<&'static str> {
+        self.handlers.keys().copied().collect()
+    }
+
     async fn call(&self, request: ServiceRequest) -> HandlerResult {
         let name: &str = postcard::take_from_bytes(&request.body).map_or("", |(name, _)| name);
         let handler = self.handlers.get(name);

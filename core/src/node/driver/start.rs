@@ -79,9 +79,10 @@ async fn start_node(
         ))
     })?;
     let is_member = settings.kind != MemberKind::NonMember;
+    let storage = parts.storage.unwrap_or_else(Storage::memory);
     let storage = match is_member {
-        true => parts.storage,
-        false => parts.storage.or_memory(),
+        true => storage,
+        false => storage.or_memory(),
     };
     let is_durable = storage.has_files();
     let boot = match parts.boot {

@@ -36,3 +36,4 @@ mod threads;
 mod typed;
 mod typed_transfers;
 mod upgrades;
+mod waiting;

@@ -8,6 +8,7 @@ mod faults;
 mod leader_placement;
 mod machines;
 mod panics;
+mod programs;
 mod quic;
 mod relays;
 mod runner;

@@ -20,6 +20,7 @@ use super::timeouts::{RESPONSE_MARGIN, SERVICE_REGISTRATION_TIMEOUT};
 use crate::api::guard::ShardGuard;
 use crate::node::Node;
 use crate::runtime::SpawnOnDrop;
+use crate::telemetry::simulated;
 use crate::telemetry::spans::{self, CallStats};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::call::{Answer, CallError, Request, Target};
@@ -219,11 +220,13 @@ pub(crate) async fn call(
 ) -> Result<Answer, CallError> {
     let caller = Caller::node(&node.instance.node);
     let span = spans::call(&caller.name, &mut request, parent);
+    let reported = simulated::Call::begin(&request);
     // Pinned first, here and below: each wrapper would copy the future, which has kilobytes.
     let (result, stats) = {
         let call = pin!(call_for(node, request, caller));
         call.instrument(span.clone()).await
     };
+    reported.end(&result);
     spans::record_outcome(&span, &result, stats);
     node.record_call(&result, &stats);
     result

@@ -1,0 +1,278 @@
+//! Wraps a program's services and replicated state, so that they report to a simulation. A node in production has no wrappers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use funk_history::trace::{self, Activity, Handler, Source, Stage, Trace};
+
+use crate::api::handle::Cluster;
+use crate::api::service::{
+    AcquireError, ErasedService, MoveHooks, OwnedShard, ServiceError, ServiceRequest,
+};
+use crate::node::config::Parts;
+use crate::telemetry::simulated::{is_of_library, quoted};
+use crate::transport::BoxFuture;
+use crate::types::ids::ShardId;
+use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
+use crate::types::state::{Applied, ReplicatedState, RestoreError, SnapshotWriter};
+
+/// Stands for the replicated state where other hooks have the name of their service.
+const STATE: &str = "state";
+
+/// Wraps what the program has registered. Returns whether there was anything.
+pub(super) fn wrap(parts: &mut Parts) -> bool {
+    let mut declared = Vec::new();
+    let hook = |kind: &str, name| Handler::new(Source::Hook, kind, name);
+    for (name, service) in &mut parts.services {
+        if is_of_library(name) {
+            continue;
+        }
+        let messages = service.messages();
+        let calls = messages.iter().copied();
+        let calls = calls.chain(messages.is_empty().then_some(""));
+        declared.extend(calls.map(|message| Handler::new(Source::Service, name, message)));
+        declared.extend(["acquire", "release"].map(|it| hook(name, it)));
+        *service = Arc::new(Traced {
+            name: name.clone(),
+            messages,
+            inner: service.clone(),
+        });
+        if let Some(mover) = parts.movers.get_mut(name) {
+            declared.push(hook(name, "prepare"));
+            if mover.transfers {
+                declared.extend(["export", "final-export"].map(|it| hook(name, it)));
+            }
+            mover.hooks = Arc::new(Traced {
+                name: name.clone(),
+                messages: Vec::new(),
+                inner: mover.hooks.clone(),
+            });
+        }
+    }
+    if let Some(inner) = parts.state.take() {
+        declared.extend(["apply", "snapshot", "restore"].map(|it| hook(STATE, it)));
+        let is_initial = AtomicBool::new(true);
+        parts.state = Some(Box::new(TracedState { inner, is_initial }));
+    }
+    let has_any = !declared.is_empty();
+    trace::declare(|| declared);
+    has_any
+}
+
+struct Traced<T: ?Sized> {
+    name: String,
+    /// The names of the service's typed messages.
+    messages: Vec<&'static str>,
+    inner: Arc<T>,
+}
+
+fn with_token(owned: OwnedShard) -> (u32, Option<u64>) {
+    (owned.shard.0, Some(owned.epoch.0))
+}
+
+fn hook_activity(
+    kind: &str,
+    name: &str,
+    shards: Vec<(u32, Option<u64>)>,
+    detail: String,
+) -> Activity {
+    Activity {
+        shards,
+        detail,
+        ..Handler::new(Source::Hook, kind, name).on(b"", 1)
+    }
+}
+
+/// Runs a hook between the two moments at which faults are aimed.
+async fn run_hook<T>(
+    activity: Activity,
+    hook: impl Future<Output = T>,
+    error: impl FnOnce(&T) -> Option<String>,
+) -> T {
+    let trace = Trace::begin(|| activity);
+    trace.reach(|| Stage::Entered).await;
+    let output = trace.scope(hook).await;
+    trace.reach(|| Stage::Returned).await;
+    trace.note(|| error(&output).map_or_else(|| Stage::Ended("ends".to_owned()), Stage::Failed));
+    output
+}
+
+fn reason(result: &Result<(), AcquireError>) -> Option<String> {
+    result.as_ref().err().map(AcquireError::to_string)
+}
+
+fn text(ServiceError(bytes): &ServiceError) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+impl Traced<dyn ErasedService> {
+    fn call_activity(&self, request: &ServiceRequest) -> Activity {
+        let typed = postcard::take_from_bytes::<&str>(&request.body).ok();
+        let typed = typed.filter(|(name, _)| self.messages.contains(name));
+        let (message, content) = typed.unwrap_or(("", &request.body));
+        let (shard, epoch) = (request.guard.shard(), request.guard.epoch());
+        let mut activity = Handler::new(Source::Service, &self.name, message).on(&request.key, 1);
+        if activity.key.is_empty() {
+            activity.key = format!("shard {shard}");
+        }
+        activity
+            .shards
+            .push(with_token(OwnedShard { shard, epoch }));
+        if !content.is_empty() {
+            activity.detail = format!("with {}", quoted(content));
+        }
+        activity
+    }
+}
+
+impl ErasedService for Traced<dyn ErasedService> {
+    fn call(
+        self: Arc<Self>,
+        request: ServiceRequest,
+    ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
+        let trace = Trace::begin(|| self.call_activity(&request));
+        let call = self.inner.clone().call(request);
+        Box::pin(async move {
+            let result = trace.scope(call).await;
+            trace.reach(|| Stage::Returned).await;
+            trace.note(|| match &result {
+                Ok(reply) => Stage::Ended(format!("replies {}", quoted(reply))),
+                Err(error) => Stage::Failed(text(error)),
+            });
+            result
+        })
+    }
+
+    fn acquire(
+        self: Arc<Self>,
+        cluster: Cluster,
+        shards: Vec<GainedShard>,
+    ) -> BoxFuture<'static, Result<(), AcquireError>> {
+        let transferred = shards.iter().filter(|it| it.state != Transferred::Missing);
+        let transferred = Vec::from_iter(transferred.map(|it| it.owned.shard.to_string()));
+        let detail = match transferred.is_empty() {
+            true => String::new(),
+            false => format!("with the transferred state of {}", transferred.join(", ")),
+        };
+        let tokens = shards.iter().map(|gained| with_token(gained.owned));
+        let activity = hook_activity(&self.name, "acquire", tokens.collect(), detail);
+        let hook = self.inner.clone().acquire(cluster, shards);
+        Box::pin(run_hook(activity, hook, reason))
+    }
+
+    fn release(
+        self: Arc<Self>,
+        cluster: Cluster,
+        shards: Vec<OwnedShard>,
+    ) -> BoxFuture<'static, ()> {
+        let tokens = shards.iter().copied().map(with_token);
+        let activity = hook_activity(&self.name, "release", tokens.collect(), String::new());
+        let hook = self.inner.clone().release(cluster, shards);
+        Box::pin(run_hook(activity, hook, |()| None))
+    }
+
+    fn ready(self: Arc<Self>) -> BoxFuture<'static, bool> {
+        self.inner.clone().ready()
+    }
+
+    fn resumes(&self) -> bool {
+        self.inner.resumes()
+    }
+
+    fn messages(&self) -> Vec<&'static str> {
+        self.messages.clone()
+    }
+}
+
+impl MoveHooks for Traced<dyn MoveHooks> {
+    fn prepare(
+        &self,
+        cluster: Cluster,
+        shards: Vec<IncomingShard>,
+    ) -> BoxFuture<'_, Result<(), AcquireError>> {
+        let numbers = shards.iter().map(|incoming| (incoming.shard.0, None));
+        let activity = hook_activity(&self.name, "prepare", numbers.collect(), String::new());
+        Box::pin(run_hook(
+            activity,
+            self.inner.prepare(cluster, shards),
+            reason,
+        ))
+    }
+
+    fn cancel_prepare(&self, cluster: Cluster, shards: Vec<ShardId>) -> BoxFuture<'_, ()> {
+        let numbers = shards.iter().map(|shard| (shard.0, None));
+        let activity = hook_activity(
+            &self.name,
+            "cancel-prepare",
+            numbers.collect(),
+            String::new(),
+        );
+        Box::pin(run_hook(
+            activity,
+            self.inner.cancel_prepare(cluster, shards),
+            |()| None,
+        ))
+    }
+
+    fn export(
+        &self,
+        request: ExportRequest,
+    ) -> BoxFuture<'_, Result<Option<Exported>, ServiceError>> {
+        let name = if request.is_final {
+            "final-export"
+        } else {
+            "export"
+        };
+        let activity = hook_activity(
+            &self.name,
+            name,
+            vec![with_token(request.owned)],
+            String::new(),
+        );
+        let error = |result: &Result<_, _>| result.as_ref().err().map(text);
+        Box::pin(run_hook(activity, self.inner.export(request), error))
+    }
+}
+
+struct TracedState {
+    inner: Box<dyn ReplicatedState>,
+    /// Each node takes a snapshot of the initial state. That shows nothing about the program, so it is not reported.
+    is_initial: AtomicBool,
+}
+
+fn begin_state_hook(name: &str, detail: impl FnOnce() -> String) -> Trace {
+    Trace::begin(|| hook_activity(STATE, name, Vec::new(), detail()))
+}
+
+impl ReplicatedState for TracedState {
+    fn apply(&mut self, entry: Applied<'_>) -> Bytes {
+        let trace = begin_state_hook("apply", || {
+            format!("with entry {}, {}", entry.index, quoted(entry.bytes))
+        });
+        let result = self.inner.apply(entry);
+        trace.note(|| Stage::Ended(format!("returns {}", quoted(&result))));
+        result
+    }
+
+    fn snapshot(&self) -> Bytes {
+        self.inner.snapshot()
+    }
+
+    fn begin_snapshot(&self) -> SnapshotWriter {
+        if !self.is_initial.swap(false, Ordering::Relaxed) {
+            begin_state_hook("snapshot", String::new).note(|| Stage::Ended("ends".to_owned()));
+        }
+        self.inner.begin_snapshot()
+    }
+
+    fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
+        let trace = begin_state_hook("restore", || format!("with {}", quoted(&snapshot)));
+        let result = self.inner.restore(snapshot);
+        trace.note(|| match &result {
+            Ok(()) => Stage::Ended("ends".to_owned()),
+            Err(error) => Stage::Failed(error.to_string()),
+        });
+        result
+    }
+}
