@@ -28,6 +28,10 @@ pub trait Observer {
     fn switch_to(&self, activity: u64) -> u64;
     /// A call has ended for its caller.
     fn called(&self, key: String, outcome: Called);
+    /// The program has made an error that no fault can cause.
+    fn defect(&self, text: String);
+    /// The running node's replicated state has this snapshot after the entry `index`.
+    fn copy(&self, index: u64, snapshot: Vec<u8>);
 }
 
 /// What makes a handler run.
@@ -174,6 +178,22 @@ pub fn called(describe: impl FnOnce() -> (String, Called)) {
     if let Some(observer) = OBSERVER.get() {
         let (key, outcome) = describe();
         observer.called(key, outcome);
+    }
+}
+
+/// Tells the observer, if there is one, of an error of the program that no fault can cause.
+pub fn defect(describe: impl FnOnce() -> String) {
+    if let Some(observer) = OBSERVER.get() {
+        observer.defect(describe());
+    }
+}
+
+/// Shows the observer, if there is one, the replicated state after the entry `index`.
+pub fn copy(index: u64, snapshot: impl FnOnce() -> Option<Vec<u8>>) {
+    if let Some(observer) = OBSERVER.get()
+        && let Some(snapshot) = snapshot()
+    {
+        observer.copy(index, snapshot);
     }
 }
 

@@ -261,17 +261,41 @@ impl Faults {
         }
     }
 
-    /// Gives most seeds a `step-down`. It comes late, so that no crash follows.
-    pub(crate) fn add_step_down(&mut self, seed: u64, span: Duration) {
+    /// Adds what the hooks and tasks of a service on the core need: planned moves, and a leader that steps down.
+    pub(crate) fn add_hand_overs(&mut self, seed: u64, nodes: &[NodeId], span: Duration) {
         let (mut random, millis) = (Random::new(seed ^ 0x1ead), span.as_millis() as u64);
-        if millis > 0 && random.chance(0.8) {
+        if millis == 0 {
+            return;
+        }
+        let mut add = |kind, nodes, at, duration| {
+            let [at, duration] = [at, duration].map(Duration::from_millis);
             self.list.push(Fault {
-                kind: Kind::StepDown,
-                nodes: Vec::new(),
-                at: Duration::from_millis(random.between(millis / 2, millis)),
-                duration: Duration::ZERO,
+                kind,
+                nodes,
+                at,
+                duration,
                 target: None,
             });
+        };
+        if random.chance(0.8) {
+            // Late, because a later crash would end the tasks that the leader has failed to stop.
+            add(
+                Kind::StepDown,
+                Vec::new(),
+                random.between(millis / 2, millis),
+                0,
+            );
+        }
+        if Theme::of(seed) == Theme::AimedCrashes {
+            let slot = millis / (nodes.len() as u64 + 1);
+            for (turn, node) in (1..).zip(nodes) {
+                add(
+                    Kind::Move,
+                    vec![node.clone()],
+                    turn * slot + random.between(0, slot / 2),
+                    random.between(400, 800),
+                );
+            }
         }
     }
 

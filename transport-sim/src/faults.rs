@@ -21,6 +21,11 @@ const FULL_DISK_RECOVERY: Duration = Duration::from_secs(3);
 /// How long one attempt may take to drain a node, or to undo that.
 const CORDON_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The moment at which a write is on its way to a `FencedStore`.
+const DURING_WRITE: &str = "during write";
+/// A fault at that moment waits this long. A reply that has not waited for the write reaches its caller meanwhile.
+const WRITE_FAULT_DELAY: Duration = Duration::from_millis(30);
+
 const LOG_IN_MEMORY: &str = "the nodes keep their logs in memory, so the cluster has no leader any more once a majority restarts within a short time; \
                              set `Builder::storage` to `Storage::dir`";
 const STORAGE_UNSET: &str = "the program sets no storage, and its simulated nodes have disks. In production their logs would be in memory, and \
@@ -217,9 +222,19 @@ impl SimCluster {
     /// Begins the faults whose moments have come in the last step.
     pub(crate) fn strike_aimed(&mut self) {
         let due = recording::with(|run| std::mem::take(&mut run.aim.due));
-        due.into_iter()
-            .flatten()
-            .for_each(|fault| self.strike(fault));
+        for fault in due.into_iter().flatten() {
+            if fault
+                .target
+                .as_ref()
+                .is_some_and(|target| target.moment == DURING_WRITE)
+            {
+                let at = self.elapsed() + WRITE_FAULT_DELAY;
+                self.faults.until = self.faults.until.max(at + fault.duration);
+                self.at(at, |sim| sim.strike(fault));
+            } else {
+                self.strike(fault);
+            }
+        }
     }
 
     /// The running nodes whose tag `zone` has this value.

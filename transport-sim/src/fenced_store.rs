@@ -177,7 +177,7 @@ impl<V: Clone + fmt::Debug> FencedStore<V> {
         );
         let trace = Trace::begin(|| Activity {
             detail: format!("with {key:?} = {value:?}, {}", describe(token)),
-            ..Handler::new(Source::Write, "", "").on(b"", 1)
+            ..Handler::new(Source::Write, "", "").on(key.as_bytes(), 1)
         });
         let late_for = recording::with(|run| run.handlers.key_of_latest_if_hit()).flatten();
         let delay = latency(
@@ -270,7 +270,7 @@ impl<V: fmt::Debug> Store<V> {
                     "the late write of {key:?} = {value:?}, {}, is {verdict}",
                     describe(token)
                 );
-                recording::with(|run| run.push(None, Topic::Commit, &subject, text));
+                recording::with(|run| run.push(None, Topic::Fault, &subject, text));
             }
             _ = outcome.set(entered.map(|row| row.values.push(value)));
         }

@@ -16,6 +16,8 @@ use crate::runner::recording;
 
 /// Steps of the search for an order, for each key. Enough for thousands of calls, unless hundreds of them overlap.
 const BUDGET: usize = 1_000_000;
+/// Part of the error of [`History::check`].
+pub(crate) const NOT_LINEARIZABLE: &str = "not linearizable";
 /// How many earlier replies a failure lists, before the calls that cannot follow them.
 const EARLIER_REPLIES: usize = 3;
 
@@ -95,11 +97,21 @@ impl<O> Default for History<O> {
 pub trait CallFailure {
     /// Whether it may have.
     fn may_have_taken_effect(&self) -> bool;
+
+    /// Its text, for a report.
+    #[doc(hidden)]
+    fn describe(&self) -> String {
+        std::any::type_name::<Self>().to_owned()
+    }
 }
 
 impl<E: CallOutcome> CallFailure for E {
     fn may_have_taken_effect(&self) -> bool {
         self.may_be_executed()
+    }
+
+    fn describe(&self) -> String {
+        self.to_string()
     }
 }
 
@@ -140,10 +152,16 @@ impl<O> History<O> {
             polled
         })
         .await;
+        // Before the recording is borrowed: formatting may log.
+        let outcome = result.as_ref().map(drop);
+        let outcome = outcome.map_err(|error| {
+            format!(
+                "a call for {key:?} in a `History` has failed: {}",
+                error.describe()
+            )
+        });
         recording::with(|run| {
             let was_calm = began_calm && run.evidence.is_calm;
-            let error = format!("a call for {key:?} in a `History` has failed");
-            let outcome = result.as_ref().map(drop).map_err(|_| &*error);
             run.evidence.recorded.add(was_calm, outcome);
         });
         match &result {
@@ -223,7 +241,7 @@ fn judge<O: Debug>(key: &str, calls: &[(Timed<O>, Nodes)], verdict: Verdict) -> 
     let next = Vec::from_iter(stuck.next.iter().map(|at| &calls[*at]));
     let operations = Vec::from_iter(next.iter().map(|(call, _)| &call.operation));
     let mut text = format!(
-        "the calls for {key:?} are not linearizable: an order explains {} of {} replies and leads to {}, \
+        "the calls for {key:?} are {NOT_LINEARIZABLE}: an order explains {} of {} replies and leads to {}, \
          where none of these can follow: {operations:?}",
         stuck.explained, stuck.of, stuck.state
     );

@@ -13,7 +13,6 @@ lto = "off"
 bytes.opt-level = 2
 funk.opt-level = 2
 funk-sim.opt-level = 2
-parking_lot.opt-level = 2
 redb.opt-level = 2
 tokio.opt-level = 2
 tracing.opt-level = 2

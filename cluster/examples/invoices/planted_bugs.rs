@@ -34,7 +34,10 @@ const BUGS: [(Bug, &[&str]); 8] = [
     (Bug::CacheOutlivesItsShard, &[NOT_LINEARIZABLE]),
     (Bug::LockReleasedBeforeWrite, &[NOT_LINEARIZABLE]),
     (Bug::TaskOutlivesLeadership, &["periods, not 10"]),
-    (Bug::RestoreForgets, &["the period of"]),
+    (
+        Bug::RestoreForgets,
+        &["the period of", "copies of the replicated state differ"],
+    ),
 ];
 
 struct FaultyDatabase(FencedStore<u64>, Bug);
@@ -183,12 +186,22 @@ fn each_bug_is_found() {
 }
 
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn a_race_between_calls_is_reported_without_a_fault() {
+    let node = |builder, store: &_| faulty_node(builder, store, Bug::LockReleasedBeforeWrite);
+    let report = Check::new(0..1)
+        .run_service(FencedStore::default, node, test)
+        .unwrap_err();
+    assert!(report.faults.list.is_empty(), "{report}");
+}
+
+#[test]
 #[ignore = "long: .ci/full service"]
 fn long_the_median_search_finds_each_bug_within_3_seeds() {
     let medians = BUGS.map(|bug| {
         let counts = std::sync::Mutex::new(Vec::new());
         Sweep::new(1..21).each(|search| {
-            let count = seeds_to_find(bug, search * 1_000);
+            let count = seeds_to_find(bug, search * 10_007);
             counts.lock().unwrap().push(count);
             true
         });

@@ -48,5 +48,5 @@ pub(super) async fn test(cluster: &TestCluster, store: &FencedStore<u64>) -> Res
 #[test]
 fn each_number_is_given_once() {
     let describe = |builder, store: &FencedStore<u64>| node(builder, store.clone());
-    sim::check_service(0..3, FencedStore::default, describe, test);
+    sim::check_service(0..8, FencedStore::default, describe, test);
 }

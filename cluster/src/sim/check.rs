@@ -223,7 +223,7 @@ impl Check {
         node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> Result<Summary, Box<Report>> {
-        let runner = self.runner.clone().change_leaders();
+        let runner = self.runner.clone().add_hand_overs();
         runner.explore(&self.service_simulation(mock, node, test))
     }
 
@@ -236,7 +236,7 @@ impl Check {
         node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> funk_sim::Result<u64> {
-        let runner = self.runner.clone().change_leaders();
+        let runner = self.runner.clone().add_hand_overs();
         runner.run_once(seed, &self.service_simulation(mock, node, test))
     }
 

@@ -311,10 +311,10 @@ impl Run {
                 .iter()
                 .for_each(Client::close_idle_streams);
         }
-        set_calm(control.is_stable && control.aiming == 0);
         self.check_recovery(control)?;
         let has_just_healed = control.is_stable && !std::mem::replace(&mut control.is_healed, true);
         if control.is_healed {
+            set_calm(control.aiming == 0 && !self.sim.has_faults());
             self.sim.allow_aimed_faults(control.aiming > 0);
             lock(&self.balancer).may_have_full_disk = false;
         }

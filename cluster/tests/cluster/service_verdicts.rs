@@ -5,13 +5,15 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use funk_cluster::node::runtime::Environment;
+use funk_cluster::node::typed::{Handle, Keeper, Typed};
 use funk_cluster::node::{
     AcquireError, Builder, OwnedShard, Request, Service, ServiceError, ServiceRequest, Storage,
 };
+use funk_cluster::node::{Applied, ReplicatedState, RestoreError};
 use funk_cluster::sim::models::{Counter, CounterOperation::Increment};
 use funk_cluster::sim::runner::note;
 use funk_cluster::sim::{Check, FencedStore, History, Report, Summary, TestCluster};
-use funk_cluster::{BoxError, Bytes, Cluster, moment, sometimes};
+use funk_cluster::{BoxError, Bytes, Cluster, Message, moment, sometimes};
 
 use crate::verdicts::{assert_has, calm};
 
@@ -146,10 +148,9 @@ fn a_history_without_a_reply_has_shown_nothing() {
             Ok(history.check(&Counter)?)
         },
     );
-    assert_has(
-        &outcome.unwrap_err().failure.reason,
-        "no call has succeeded",
-    );
+    let reason = outcome.unwrap_err().failure.reason;
+    assert_has(&reason, "no call has succeeded");
+    assert_has(&reason, "1 is odd");
 }
 
 #[test]
@@ -290,4 +291,121 @@ fn a_task_of_the_program_starts_with_each_node_and_counts_as_work() {
     calm()
         .run_service(|| (), node, async |_, ()| Ok(()))
         .unwrap();
+}
+
+/// Lists its entries, in the order of a hash table. Each entry may also bring a random number.
+struct Entries(std::collections::HashSet<String>, bool);
+
+impl ReplicatedState for Entries {
+    fn apply(&mut self, entry: Applied<'_>) -> Bytes {
+        let noise = if self.1 {
+            Environment::current().next_seed()
+        } else {
+            0
+        };
+        self.0.insert(format!("{}:{noise}", entry.index));
+        Bytes::new()
+    }
+
+    fn snapshot(&self) -> Bytes {
+        Vec::from_iter(self.0.iter().cloned()).join(" ").into()
+    }
+
+    fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
+        let text = String::from_utf8_lossy(&snapshot);
+        self.0 = text.split_whitespace().map(str::to_owned).collect();
+        Ok(())
+    }
+}
+
+#[test]
+fn copies_of_a_state_must_agree_except_in_their_order() {
+    let run = |is_random| {
+        let node = move |builder, _: &()| {
+            on_disk(Defect::None)(builder, &()).state(Entries(Default::default(), is_random))
+        };
+        with_faults(KILL_ALL).run_service(
+            || (),
+            node,
+            async |cluster, ()| {
+                while !cluster.is_healed() {
+                    _ = call(cluster, "propose").await;
+                }
+                call(cluster, "propose").await.map(drop)
+            },
+        )
+    };
+    run(false).unwrap();
+    assert_has(
+        &run(true).unwrap_err().failure.reason,
+        "the copies of the replicated state differ",
+    );
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Known(
+    #[serde(skip_serializing_if = "Option::is_none")] Option<u8>,
+    u8,
+);
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Unknown;
+
+impl Message for Known {
+    type Reply = ();
+}
+
+impl Message for Unknown {
+    type Reply = ();
+}
+
+struct Acknowledges;
+
+impl Keeper for Acknowledges {
+    type State = ();
+
+    async fn open(&self, _: OwnedShard) -> Result<(), AcquireError> {
+        Ok(())
+    }
+}
+
+impl Handle<Known> for Acknowledges {
+    async fn handle(&self, (): &(), _: Known, _: &ServiceRequest) {}
+}
+
+#[test]
+fn a_message_that_can_never_work_fails_the_run_although_the_test_ignores_its_error() {
+    let run = |check: Check| {
+        let node =
+            |builder: Builder, _: &()| builder.service(Typed::new(Acknowledges).handles::<Known>());
+        check.run_service(
+            || (),
+            node,
+            async |cluster, ()| {
+                let client = cluster.service_client();
+                _ = client.ask("ann", Known(None, 1)).await;
+                _ = client.ask("ann", Unknown).await;
+                Ok(client.ask("ann", Known(Some(1), 1)).await?)
+            },
+        )
+    };
+    let (unsendable, unhandled) = (
+        "skip_serializing_if",
+        "no handler for messages called \"Unknown\"",
+    );
+    assert_has(
+        &run(calm().allow_failures(unhandled))
+            .unwrap_err()
+            .failure
+            .reason,
+        unsendable,
+    );
+    assert_has(
+        &run(calm().allow_failures(unsendable))
+            .unwrap_err()
+            .failure
+            .reason,
+        unhandled,
+    );
+    run(calm().allow_failures(unsendable).allow_failures(unhandled)).unwrap();
 }

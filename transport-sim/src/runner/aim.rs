@@ -73,12 +73,21 @@ impl Phase {
             Self::AfterCommit => ("after-commit", 0.1),
             Self::BeforeReply => ("before-reply", 0.3),
             Self::BeforeHook => ("before", 0.15),
-            Self::BeforeFinalExport => ("before", 0.8),
+            Self::BeforeFinalExport => ("before", 0.9),
             Self::AfterHook => ("after", 0.15),
             Self::DuringProposal => ("during", 0.3),
             Self::DuringWrite => ("during", 0.8),
             Self::AfterElection => ("after-election", 0.3),
             Self::Marked => ("moment", 0.7),
+        }
+    }
+
+    /// How often a seed hits such a moment. These two do harm only together with other requests, so one hit often shows nothing.
+    fn max_hits(self) -> usize {
+        match self {
+            Self::BeforeFinalExport => 3,
+            Self::DuringWrite => 2,
+            _ => 1,
         }
     }
 
@@ -167,18 +176,15 @@ impl Aim {
         missed.map(|fault| format!("`{fault}` did not happen, because its moment did not come"))
     }
 
-    /// Each seed picks some of the moments, and hits each once. So a rare moment is hit as often as a frequent one.
+    /// Each seed picks some of the moments, and hits most of those once. So a rare moment is hit as often as a frequent one.
     fn choose(&mut self, now: Duration, target: Target, phase: Phase) -> Option<Fault> {
         let (_, share) = phase.describe();
         let mix = |hash, byte| scramble(hash) ^ u64::from(byte);
         let mut random = Random::new(target.moment.bytes().fold(self.seed?, mix));
-        let was_hit = self
-            .chosen
-            .iter()
-            .flat_map(|fault| &fault.target)
-            .any(|hit| hit.moment == target.moment);
+        let targets = self.chosen.iter().flat_map(|fault| &fault.target);
+        let hits = targets.filter(|hit| hit.moment == target.moment).count();
         if !random.chance(share)
-            || was_hit
+            || hits == phase.max_hits()
             || now < self.next_choice
             || self.chosen.len() == MAX_CHOSEN
         {
@@ -242,10 +248,16 @@ pub async fn moment(name: &str) {
     }
 }
 
-/// Offers the moment at which the running node has become the leader. The node is not held there.
+/// Notes that the running node has become the leader, among the faults. The node is not held at that moment.
 pub(crate) fn elected() {
     with(|run| {
         let node = run.runtimes.running_node()?;
+        run.push(
+            Some(node.clone()),
+            Topic::Fault,
+            "",
+            "is elected".to_owned(),
+        );
         run.aim.visit(run.now, &node, Phase::AfterElection, "")
     });
 }

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
+use funk::runtime::Environment;
 use funk_history::trace::{self, Activity, Called, Handler, Hold, Source, Stage};
 
 use super::aim::{Phase, hold, label};
+use super::evidence::{add_copy, add_defect};
 use super::recording::{Recording, with};
 use super::summary::is_of_core;
 use super::timeline::{ALL_SHARDS, Topic};
@@ -14,6 +16,8 @@ use crate::fault_list::{Fault, Kind};
 
 /// Of a state or an error in the timeline.
 const MAX_TEXT_BYTES: usize = 300;
+/// Under a `Runner`, each `prepare` hook waits this long. A real one takes time too, in which requests change the shard's state.
+const PREPARATION_DELAY: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
 pub(crate) struct Handlers {
@@ -23,6 +27,8 @@ pub(crate) struct Handlers {
     current: u64,
     /// The node that has last served each key.
     owners: BTreeMap<String, String>,
+    /// The shards that have had a call since their last export.
+    changed_shards: BTreeSet<u32>,
 }
 
 #[derive(Clone)]
@@ -54,6 +60,28 @@ impl Handlers {
         })
     }
 
+    /// The final export of an idle shard is not dangerous, because the copy that was sent earlier is current.
+    fn enter_hook(&mut self, hook: &Running) -> Phase {
+        let mut take_changes = || {
+            hook.shards
+                .iter()
+                .any(|shard| self.changed_shards.remove(shard))
+        };
+        match &*hook.activity.handler.name {
+            "export" => _ = take_changes(),
+            "final-export" if take_changes() => return Phase::BeforeFinalExport,
+            _ => {}
+        }
+        Phase::BeforeHook
+    }
+
+    fn is_preparation(&self, activity: u64) -> bool {
+        let running = self.running.get(&activity);
+        running.is_some_and(|it| {
+            it.activity.handler.source == Source::Hook && it.activity.handler.name == "prepare"
+        })
+    }
+
     /// The key of the activity that began last, if a fault is aimed at it.
     pub(crate) fn key_of_latest_if_hit(&self) -> Option<String> {
         let latest = self.running.get(&self.begun)?;
@@ -75,11 +103,25 @@ impl trace::Observer for Observer {
     }
 
     fn reach(&self, activity: u64, stage: Stage) -> Option<Hold> {
-        with(|run| run.reach(activity, stage))?.as_ref().map(hold)
+        let is_slowed = matches!(stage, Stage::Entered)
+            && with(|run| run.is_one_of_many && run.handlers.is_preparation(activity))?;
+        match with(|run| run.reach(activity, stage))? {
+            Some(fault) => Some(hold(&fault)),
+            None if is_slowed => Some(Box::pin(Environment::current().sleep(PREPARATION_DELAY))),
+            None => None,
+        }
     }
 
     fn switch_to(&self, activity: u64) -> u64 {
         with(|run| std::mem::replace(&mut run.handlers.current, activity)).unwrap_or(0)
+    }
+
+    fn defect(&self, text: String) {
+        add_defect(text);
+    }
+
+    fn copy(&self, index: u64, snapshot: Vec<u8>) {
+        add_copy(index, snapshot);
     }
 
     fn called(&self, key: String, outcome: Called) {
@@ -115,8 +157,13 @@ impl Recording {
         let mut moved_from = None;
         match source {
             Source::Proposal | Source::Write => {
-                (activity.key, shards) = self.handlers.current_subject()
+                // They belong to the call or the hook that makes them, if there is one.
+                let (key, of_caller) = self.handlers.current_subject();
+                if !key.is_empty() || !of_caller.is_empty() {
+                    (activity.key, shards) = (key, of_caller);
+                }
             }
+
             Source::Hook if activity.handler.name == "restore" => shards.push(ALL_SHARDS),
             _ if activity.key.is_empty() => {}
             _ => {
@@ -163,7 +210,9 @@ impl Recording {
         let was_calm = running.began_calm && evidence.is_calm;
         match (handler.source, stage) {
             (Source::Service, Stage::Ended(_)) => evidence.add_success(was_calm, key),
-            (Source::Service, Stage::Failed(error)) => evidence.served.add(was_calm, Err(error)),
+            (Source::Service, Stage::Failed(error)) => {
+                evidence.served.add(was_calm, Err(error.clone()))
+            }
             (Source::Service, Stage::Dropped) => {
                 evidence.add_cut_off(was_calm, key, &running.label, self.now - running.begun)
             }
@@ -177,14 +226,17 @@ impl Recording {
         self.add_evidence(&running, &stage);
         let mut fault = None;
         match stage {
-            Stage::Entered if running.activity.handler.name == "final-export" => {
-                return self.visit(number, Phase::BeforeFinalExport);
+            Stage::Entered => {
+                let phase = self.handlers.enter_hook(&running);
+                return self.visit(number, phase);
             }
-            Stage::Entered => return self.visit(number, Phase::BeforeHook),
             Stage::Returned => {
                 let phase = match running.activity.handler.source {
                     Source::Step => Phase::AfterAction,
-                    Source::Service => Phase::BeforeReply,
+                    Source::Service => {
+                        self.handlers.changed_shards.extend(&running.shards);
+                        Phase::BeforeReply
+                    }
                     Source::Hook => Phase::AfterHook,
                     _ => Phase::BeforeCommit,
                 };

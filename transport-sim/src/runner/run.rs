@@ -9,6 +9,7 @@ use funk_history::panics::{self, LOCATION_PREFIX, Recorder};
 use super::Trial;
 use super::recording::Recording;
 use crate::Failure;
+use crate::history::NOT_LINEARIZABLE;
 
 /// Shared by all runs of the process. A run takes it alone to learn whether a thread's panic is its own.
 static RUNNING: RwLock<()> = RwLock::new(());
@@ -112,6 +113,8 @@ impl Run {
 pub(super) fn cause(reason: &str) -> String {
     match reason.rsplit_once(LOCATION_PREFIX) {
         Some((_, location)) => location.to_owned(),
+        // Its operations and keys differ from run to run.
+        None if reason.contains(NOT_LINEARIZABLE) => NOT_LINEARIZABLE.to_owned(),
         None => reason
             .lines()
             .next()

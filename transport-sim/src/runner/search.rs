@@ -63,7 +63,7 @@ pub struct Runner {
     budget: Option<Duration>,
     aims: bool,
     varies_machines: bool,
-    changes_leaders: bool,
+    adds_hand_overs: bool,
     compares_runs: bool,
     faults: Option<Faults>,
     nodes: u8,
@@ -110,7 +110,7 @@ impl Runner {
             budget: None,
             aims: true,
             varies_machines: false,
-            changes_leaders: false,
+            adds_hand_overs: false,
             compares_runs: true,
             seeds: chosen.unwrap_or(seeds),
             faults: variable(FAULTS_VARIABLE, str::parse),
@@ -167,11 +167,11 @@ impl Runner {
         }
     }
 
-    /// Lets most seeds also have a leader that steps down and keeps running. A crash would end the tasks that it has forgotten to stop.
+    /// Gives seeds more planned moves and changes of leader, for a service on the core.
     #[doc(hidden)]
-    pub fn change_leaders(self) -> Self {
+    pub fn add_hand_overs(self) -> Self {
         Self {
-            changes_leaders: true,
+            adds_hand_overs: true,
             ..self
         }
     }
@@ -336,8 +336,8 @@ impl Runner {
             if self.varies_machines {
                 faults.add_machine_faults(seed, &names, self.fault_duration);
             }
-            if self.changes_leaders {
-                faults.add_step_down(seed, self.fault_duration);
+            if self.adds_hand_overs {
+                faults.add_hand_overs(seed, &names, self.fault_duration);
             }
             faults
         };

@@ -30,7 +30,7 @@ pub use simulation::{Simulated, StorageChoice};
 
 /// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of
 /// `funk-state`, although neither crate depends on the other.
-pub trait CallOutcome {
+pub trait CallOutcome: std::fmt::Display {
     /// Whether the call was executed, or may have been.
     fn may_be_executed(&self) -> bool;
 }

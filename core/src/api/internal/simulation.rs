@@ -49,7 +49,8 @@ impl Builder {
         {
             self.settings.snapshot_every = entries;
         }
-        let is_traced = traced::wrap(&mut self.parts);
+        // Nodes that have lost their logs may form a new cluster, whose entries have the same indexes.
+        let is_traced = traced::wrap(&mut self.parts, storage != StorageChoice::Memory);
         Simulated { storage, is_traced }
     }
 }
@@ -65,7 +66,7 @@ impl Cluster {
         } else if let Some(shard) = shards.find(|shard| map.owner(*shard).is_none()) {
             Some(format!("shard {shard} has no owner"))
         } else {
-            (!self.serves_its_shards()).then(|| format!("{node} does not serve its shards: its `acquire` or `release` may not have returned"))
+            (!self.serves_its_shards()).then(|| format!("{node} does not serve its shards: a task may still hold a guard after `draining`, or `acquire` or `release` may not have returned"))
         }
     }
 }

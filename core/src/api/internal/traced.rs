@@ -19,9 +19,13 @@ use crate::types::state::{Applied, ReplicatedState, RestoreError, SnapshotWriter
 
 /// Stands for the replicated state where other hooks have the name of their service.
 const STATE: &str = "state";
+/// The copies of a larger replicated state are not compared.
+const MAX_COMPARED_BYTES: usize = 64 << 10;
 
 /// Wraps what the program has registered. Returns whether there was anything.
-pub(super) fn wrap(parts: &mut Parts) -> bool {
+///
+/// `compares_copies` says whether the replicated state is shown to the simulation after each entry.
+pub(super) fn wrap(parts: &mut Parts, compares_copies: bool) -> bool {
     let mut declared = Vec::new();
     let hook = |kind: &str, name| Handler::new(Source::Hook, kind, name);
     for (name, service) in &mut parts.services {
@@ -53,7 +57,11 @@ pub(super) fn wrap(parts: &mut Parts) -> bool {
     if let Some(inner) = parts.state.take() {
         declared.extend(["apply", "snapshot", "restore"].map(|it| hook(STATE, it)));
         let is_initial = AtomicBool::new(true);
-        parts.state = Some(Box::new(TracedState { inner, is_initial }));
+        parts.state = Some(Box::new(TracedState {
+            inner,
+            is_initial,
+            compares_copies,
+        }));
     }
     let has_any = !declared.is_empty();
     trace::declare(|| declared);
@@ -135,6 +143,12 @@ impl ErasedService for Traced<dyn ErasedService> {
         let call = self.inner.clone().call(request);
         Box::pin(async move {
             let result = trace.scope(call).await;
+            // A typed handler's own errors are part of its reply.
+            if let Err(error) = &result
+                && !self.messages.is_empty()
+            {
+                trace::defect(|| format!("a typed message cannot be handled: {}", text(error)));
+            }
             trace.reach(|| Stage::Returned).await;
             trace.note(|| match &result {
                 Ok(reply) => Stage::Ended(format!("replies {}", quoted(reply))),
@@ -239,6 +253,19 @@ struct TracedState {
     inner: Box<dyn ReplicatedState>,
     /// Each node takes a snapshot of the initial state. That shows nothing about the program, so it is not reported.
     is_initial: AtomicBool,
+    compares_copies: bool,
+}
+
+impl TracedState {
+    /// Returns `None`, and ends the comparison, once the state is too large to be written after each entry.
+    fn written(&mut self) -> Option<Vec<u8>> {
+        let pieces = self
+            .inner
+            .begin_snapshot()
+            .write(MAX_COMPARED_BYTES, MAX_COMPARED_BYTES);
+        self.compares_copies = pieces.is_ok();
+        Some(pieces.ok()?.concat())
+    }
 }
 
 fn begin_state_hook(name: &str, detail: impl FnOnce() -> String) -> Trace {
@@ -252,6 +279,9 @@ impl ReplicatedState for TracedState {
         });
         let result = self.inner.apply(entry);
         trace.note(|| Stage::Ended(format!("returns {}", quoted(&result))));
+        if self.compares_copies {
+            trace::copy(entry.index.0, || self.written());
+        }
         result
     }
 

@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk_history::trace;
 
 use super::Message;
 use super::encoding::encode_checked;
@@ -133,6 +134,7 @@ impl<M: Message> IntoFuture for Ask<M> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             if let Some(reason) = self.unsendable {
+                trace::defect(|| format!("a typed message cannot be sent: {reason}"));
                 return Err(AskError::Unsendable(reason));
             }
             let request = self.request;

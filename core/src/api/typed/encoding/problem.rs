@@ -56,7 +56,7 @@ pub(super) enum Reason {
     )]
     Unwritten,
     #[error(
-        "is read as another type than was written; make `serialize_with` match `deserialize_with` and `into` match `from`, or replace `skip_serializing` or `skip_deserializing` on a field with `skip`"
+        "is read as another type than was written; make `serialize_with` match `deserialize_with` and `into` match `from`, or replace `skip_serializing` or `skip_deserializing` on a field with `skip`; in a tuple, remove `skip_serializing_if`"
     )]
     Mismatch,
     #[error("is rejected by its `Deserialize`; check `try_from` and `deserialize_with`")]
