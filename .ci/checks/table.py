@@ -94,11 +94,11 @@ GATE = [
     gate(
         "quoted-files",
         "the tests that compare the code with pages of the manual and with the files of deploy/",
-        f"""{TESTS} --count 3 --test cluster -- the_readme_shows the_tutorial_shows the_tutorial_has
+        f"""{TESTS} --count 4 --test cluster -- the_manual_shows_the_whole the_readme_shows the_tutorial_shows the_tutorial_has
         {TESTS} --test program -- deploy:: broken_output:: the_documentation_shows each_kind_of_background_work""",
         load=Load.CLOCK, after=("build",), part_of="tests", job="tests",
         paths=(
-            "deploy", "README.md", "docs/learning/tutorial.md", "docs/building/services-and-calls.md",
+            "deploy", "README.md", "docs/learning/tutorial.md", "docs/building/services-and-calls.md", "docs/building/simulating-services.md",
             "docs/operating/production.md", "docs/operating/health.md", "docs/operating/repairs.md", "docs/operating/monitoring",
         ),
     ),

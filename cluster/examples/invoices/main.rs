@@ -12,7 +12,9 @@ use funk_cluster::{BoxError, Bytes, Cluster, Message, config::Config};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+// For the tests of funk itself, which need this file's private items.
 #[cfg(test)]
+#[path = "../../tests/cluster/invoices/planted_bugs.rs"]
 mod planted_bugs;
 #[cfg(test)]
 mod simulation;

@@ -294,6 +294,10 @@ fn a_task_of_the_program_starts_with_each_node_and_counts_as_work() {
 }
 
 /// Lists its entries, in the order of a hash table. Each entry may also bring a random number.
+#[allow(
+    clippy::disallowed_types,
+    reason = "its order must differ between nodes"
+)]
 struct Entries(std::collections::HashSet<String>, bool);
 
 impl ReplicatedState for Entries {

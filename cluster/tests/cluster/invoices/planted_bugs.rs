@@ -1,4 +1,4 @@
-//! The service with one bug at a time, and how many seeds its test needs to find each.
+//! The example `invoices` with one bug at a time, and how many seeds its test needs to find each.
 
 use funk_cluster::node::ShardId;
 use funk_cluster::node::typed::Arrival;
