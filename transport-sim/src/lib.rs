@@ -4,7 +4,8 @@
 //! ships. You can cut their power, restart and pause them, cut or slow down the links between them and make their disks fail, or have
 //! [faults happen at random](SimCluster::random_faults). [`History`] judges what your service answered. One seed
 //! gives one run: the same seed always gives the same [`fingerprint`](SimCluster::fingerprint) over all messages.
-//! [`Runner`](runner::Runner) tries many seeds on all cores, and explains the first that fails.
+//! [`Runner`](runner::Runner) tries many seeds on all cores, and explains the first that fails. `funk_cluster::sim::check_service` uses
+//! both, and also checks that the service recovers. [`FencedStore`] is the mock of a database.
 //!
 //! [`Simulation`] is the layer below: hosts and the network between them, for any software. The nodes talk over one of two
 //! transports, see [`Network`]: [`SimTransport`] uses the TCP and UDP of turmoil, and

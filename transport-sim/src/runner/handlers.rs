@@ -163,7 +163,6 @@ impl Recording {
                     (activity.key, shards) = (key, of_caller);
                 }
             }
-
             Source::Hook if activity.handler.name == "restore" => shards.push(ALL_SHARDS),
             _ if activity.key.is_empty() => {}
             _ => {
