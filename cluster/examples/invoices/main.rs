@@ -141,7 +141,12 @@ impl Database for FencedDir {
 async fn main() -> Result<(), BoxError> {
     let shared_folder = std::env::args().nth(1);
     let database = FencedDir::open(shared_folder.as_deref().unwrap_or("data/invoices"))?;
-    let prepared = Config::default().load()?.prepare()?;
+    let config = Config {
+        // A node without a name takes the one that this directory has recorded.
+        data_dir: Some("data/log".into()),
+        ..Config::default()
+    };
+    let prepared = config.load()?.prepare()?;
     let timeout = prepared.shutdown_timeout();
     let cluster = prepared.start(|builder| node(builder, database)).await?;
     println!("ann gets {:?}", cluster.ask("ann", Next).await??);
