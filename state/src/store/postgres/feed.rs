@@ -7,8 +7,9 @@ use funk::ShardId;
 use tokio_postgres::types::Type;
 
 use super::control::{PAGE, paged_row};
+use super::functions::Function;
 use super::pool::Parameter;
-use super::{PostgresStore, column, expand, signed};
+use super::{COMMIT, PostgresStore, column, expand, signed};
 use crate::format::feed::{Boundary, Frame, MAX_RAISE_MS, OVERHEAD_BYTES, sum_of};
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{MAX_PAGE_ROWS, Position, Row};
@@ -18,12 +19,12 @@ use crate::store::{Batch, Fence, Pending, StoreError};
 /// The end of a commit's statement, which [`RECORD`] precedes.
 const RESULT: &str = "SELECT shard FROM applied";
 
-/// `{1}` to `{4}` follow the statement's own parameters.
+/// Its parameters follow those of the commit.
 const RECORD: &str = ",
     recorded AS (
         INSERT INTO {schema}.funk_feed (checksum, time_ms, frames)
         SELECT sum(checksum), max(time_ms), string_agg(frame, ''::bytea)
-        FROM unnest({1}, {2}, {3}, {4}) r(shard, checksum, time_ms, frame) JOIN applied USING (shard) HAVING count(*) > 0) ";
+        FROM unnest($9, $10, $11, $12) r(shard, checksum, time_ms, frame) WHERE (shard IN (TABLE applied)) IS TRUE HAVING count(*) > 0) ";
 
 const EXIST: &str = "SELECT to_regclass($1) IS NOT NULL AND to_regclass($1 || '_head') IS NOT NULL";
 
@@ -61,6 +62,16 @@ const TRIM: &str = "
     deleted AS (DELETE FROM {schema}.funk_feed WHERE start >= (SELECT start FROM head) AND start < (TABLE moved))
     TABLE moved";
 
+pub(super) fn recorded_commit() -> String {
+    let writes = COMMIT.strip_suffix(RESULT);
+    [
+        writes.expect("a commit ends with its result"),
+        RECORD,
+        RESULT,
+    ]
+    .concat()
+}
+
 fn number(row: &tokio_postgres::Row, index: usize) -> Result<u64, StoreError> {
     Ok(column::<i64>(row, index)? as u64)
 }
@@ -85,7 +96,6 @@ impl PostgresStore {
     /// Runs the statement of a commit. If batches have stamps, the same statement records those that it applies (rule H1).
     pub(super) async fn fenced_and_recorded(
         &self,
-        sql: &str,
         fences: &[(ShardId, Fence)],
         changes: &[Parameter<'_>],
         batches: &[Batch],
@@ -103,7 +113,7 @@ impl PostgresStore {
         let (shards, checksums, times, frames): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
             columns.collect();
         if frames.is_empty() {
-            return self.fenced(sql, fences, changes).await;
+            return self.fenced(Some(Function::Commit), fences, changes).await;
         }
         let own: [Parameter<'_>; 4] = [
             (&shards, Type::INT4_ARRAY),
@@ -111,23 +121,9 @@ impl PostgresStore {
             (&times, Type::INT8_ARRAY),
             (&frames, Type::BYTEA_ARRAY),
         ];
-        let mut record = RECORD.to_owned();
-        for index in 1..=own.len() {
-            // The fences take three parameters.
-            record = record.replace(
-                &format!("{{{index}}}"),
-                &format!("${}", 3 + changes.len() + index),
-            );
-        }
-        let writes = sql
-            .strip_suffix(RESULT)
-            .expect("every commit ends with its result");
-        self.fenced(
-            &[writes, &record, RESULT].concat(),
-            fences,
-            &[changes, &own].concat(),
-        )
-        .await
+        let parameters = [changes, &own].concat();
+        self.fenced(Some(Function::RecordedCommit), fences, &parameters)
+            .await
     }
 
     /// Runs a statement that locks the head, and returns its row.

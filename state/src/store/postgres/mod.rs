@@ -5,6 +5,7 @@ mod connect;
 mod control;
 mod feed;
 pub(crate) mod files;
+mod functions;
 mod pool;
 mod scan;
 pub(crate) mod settings;
@@ -29,6 +30,7 @@ use super::control::Control;
 use super::{Batch, DueScan, Fence, Pending, Scan, Scanned, Store, StoreError};
 use crate::types::error::Error;
 use connect::Connector;
+use functions::{Function, Functions};
 use pool::{Parameter, Pool};
 use settings::Settings;
 
@@ -51,18 +53,24 @@ const CLAIM: &str = "
 
 /// The fence is checked under a row lock that conflicts with a claim. `EXISTS` or `FOR KEY SHARE` would let a former owner's write land
 /// after the new owner's load.
+///
+/// [`functions`] explains the joins. `IS TRUE` makes the planner hash the shards, whatever number of them it expects.
 const COMMIT: &str = "
     WITH locked AS (
-        SELECT shard FROM {schema}.funk_fence JOIN unnest($1, $2, $3) b(shard, epoch, sequence) USING (shard, epoch, sequence)
-        WHERE {settings} ORDER BY shard FOR NO KEY UPDATE OF funk_fence),
-    applied AS (UPDATE {schema}.funk_fence f SET sequence = sequence + 1 FROM locked WHERE f.shard = locked.shard RETURNING f.shard),
+        SELECT f.shard FROM unnest($1, $2, $3) b(shard, epoch, sequence)
+        JOIN {schema}.funk_fence f ON f.shard = ANY(ARRAY[b.shard]) AND (f.epoch, f.sequence) = (b.epoch, b.sequence)
+        WHERE {settings} ORDER BY b.shard FOR NO KEY UPDATE OF f),
+    applied AS (
+        UPDATE {schema}.funk_fence f SET sequence = sequence + 1 FROM locked WHERE f.shard = ANY(ARRAY[locked.shard]) RETURNING f.shard),
     changes AS (
-        SELECT c.shard, key, value, due_ms FROM unnest($4, $5, $6, $7, $8) c(shard, key, value, due_ms, batch)
-        JOIN applied ON applied.shard = batch),
+        SELECT shard, key, value, due_ms FROM unnest($4, $5, $6, $7, $8) c(shard, key, value, due_ms, batch)
+        WHERE (batch IN (TABLE applied)) IS TRUE),
     written AS (
         INSERT INTO {schema}.funk_state SELECT * FROM changes WHERE value IS NOT NULL
         ON CONFLICT (shard, key) DO UPDATE SET value = excluded.value, due_ms = excluded.due_ms),
-    deleted AS (DELETE FROM {schema}.funk_state s USING changes c WHERE c.value IS NULL AND (s.shard, s.key) = (c.shard, c.key))
+    deleted AS (
+        DELETE FROM {schema}.funk_state s USING changes c
+        WHERE c.value IS NULL AND s.shard = ANY(ARRAY[c.shard]) AND s.key = c.key)
     SELECT shard FROM applied";
 
 const LOAD: &str = "
@@ -97,6 +105,7 @@ pub struct PostgresStore {
     configured_schema: Option<String>,
     /// Where the tables were when the store was first opened. From then on they are not looked up.
     opened_schema: OnceLock<String>,
+    functions: Functions,
 }
 
 impl fmt::Debug for PostgresStore {
@@ -127,6 +136,7 @@ impl PostgresStore {
         Ok(Self {
             configured_schema: settings.schema.clone(),
             opened_schema: OnceLock::new(),
+            functions: Functions::default(),
             pool: Pool::new(Connector::new(settings)),
         })
     }
@@ -148,10 +158,10 @@ impl PostgresStore {
             .await
     }
 
-    /// Runs a statement that locks fences and returns the shards for which it succeeded.
+    /// Runs a commit, or without one a claim. Both lock fences, and return the shards for which they succeeded.
     async fn fenced(
         &self,
-        sql: &str,
+        commit: Option<Function>,
         fences: &[(ShardId, Fence)],
         more: &[Parameter<'_>],
     ) -> Result<Vec<bool>, StoreError> {
@@ -170,9 +180,15 @@ impl PostgresStore {
             (&sequences, Type::INT8_ARRAY),
         ];
         let parameters = [&own, more].concat();
+        let rows = async {
+            match commit {
+                Some(commit) => self.call(commit, || commit.statement(), &parameters).await,
+                None => self.query(CLAIM, &parameters).await,
+            }
+        };
         let rows = tokio::select! {
             biased;
-            rows = self.query(sql, &parameters) => rows?,
+            rows = rows => rows?,
             never = self.unblock("{schema}.funk_fence") => match never {},
         };
         let succeeded: BTreeSet<i32> = rows
@@ -246,7 +262,7 @@ impl Store for PostgresStore {
     }
 
     fn claim<'a>(&'a self, claims: &'a [(ShardId, Fence)]) -> Pending<'a, Vec<bool>> {
-        Box::pin(self.fenced(CLAIM, claims, &[]))
+        Box::pin(self.fenced(None, claims, &[]))
     }
 
     fn commit<'a>(&'a self, batches: &'a [Batch]) -> Pending<'a, Vec<bool>> {
@@ -274,8 +290,7 @@ impl Store for PostgresStore {
                 (&due, Type::INT8_ARRAY),
                 (&origins, Type::INT4_ARRAY),
             ];
-            self.fenced_and_recorded(COMMIT, &fences, &changes, batches)
-                .await
+            self.fenced_and_recorded(&fences, &changes, batches).await
         })
     }
 
@@ -286,8 +301,9 @@ impl Store for PostgresStore {
                 .map(|(shard, key)| (shard.0 as i32, &key[..]))
                 .unzip();
             let rows = self
-                .query(
-                    LOAD,
+                .call(
+                    Function::Load,
+                    || LOAD.to_owned(),
                     &[(&shards, Type::INT4_ARRAY), (&keys, Type::BYTEA_ARRAY)],
                 )
                 .await?;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use funk::Epoch;
 use tokio_postgres::types::Type;
 
+use super::functions::Function;
 use super::pool::Parameter;
 use super::{PostgresStore, column, signed};
 use crate::store::{Scan, Scanned, StoreError};
@@ -15,11 +16,11 @@ const SCAN: &str = "
     FROM unnest($1, $2, $3, $4, $5, $6, $7) WITH ORDINALITY q(shard, low, high, is_reverse, has_values, max_rows, max_bytes, position)
     LEFT JOIN LATERAL ({directions}) r ON earlier < max_bytes";
 
-/// Has only the directions that are needed, because planning one takes longer than running it.
-fn statement(scans: &[Scan]) -> String {
+/// `is_needed` gets whether a direction is reverse. Without a fixed plan, planning a direction takes longer than running it.
+pub(super) fn statement(is_needed: impl Fn(bool) -> bool) -> String {
     let directions = [(false, "ASC"), (true, "DESC")]
         .into_iter()
-        .filter(|(is_reverse, _)| scans.iter().any(|scan| scan.is_reverse == *is_reverse))
+        .filter(|(is_reverse, _)| is_needed(*is_reverse))
         .map(|(is_reverse, order)| {
             format!(
                 "(SELECT key, value, sum(size) OVER (ORDER BY key {order} ROWS UNBOUNDED PRECEDING) - size AS earlier FROM (
@@ -61,7 +62,9 @@ impl PostgresStore {
             (&limits.iter().max(), Type::INT8),
         ];
         let mut results = vec![Scanned::default(); scans.len()];
-        for row in self.query(&statement(scans), &parameters).await? {
+        let plain =
+            || statement(|is_reverse| scans.iter().any(|scan| scan.is_reverse == is_reverse));
+        for row in self.call(Function::Scan, plain, &parameters).await? {
             let result = &mut results[column::<i64>(&row, 0)? as usize - 1];
             result.epoch = Epoch(column::<Option<i64>>(&row, 1)?.unwrap_or(0) as u64);
             let bytes = |index| {

@@ -100,7 +100,7 @@ impl PostgresStore {
         {
             tracing::warn!(%error, "the view {VIEW} was not created or updated; the store works without it");
         }
-        Ok(())
+        self.create_functions(schema).await
     }
 
     /// One implicit transaction. Without the lock, concurrent statements fail on the catalog's unique indexes.

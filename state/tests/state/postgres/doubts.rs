@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Session, TIMEOUT, started};
 
-const COMMIT: &str = "query LIKE '%WITH locked AS%'";
+const COMMIT: &str = "query LIKE '%funk_commit_%'";
 
 /// How often a handler has got its entity. After a reset it would get it again, or the reply would come from a receipt.
 static RUNS: AtomicU64 = AtomicU64::new(0);

@@ -4,6 +4,7 @@ mod certificates;
 mod connecting;
 mod doubts;
 mod feed;
+mod functions;
 mod sessions;
 mod tables;
 
