@@ -45,9 +45,12 @@ def test_a_response_that_is_cut_anywhere_has_an_unknown_outcome(response: bytes)
             asyncio.run(fetch_twice(response[:length]))
 
 
-def test_a_line_break_in_an_idempotency_key_is_rejected() -> None:
+@pytest.mark.parametrize("key", ["a\r\nb: c", "a\x0b", "\x7f"])
+def test_a_control_character_in_an_idempotency_key_is_rejected(key: str) -> None:
     with pytest.raises(ValueError, match="line break"):
-        asyncio.run(fetch_twice(SIZED, "a\r\nb: c"))
+        asyncio.run(fetch_twice(SIZED, key))
+    with pytest.raises(ValueError, match="line break"):
+        _wire.run(_wire.exchange(Request("GET", "http://127.0.0.1:0", headers={"idempotency-key": key})))
 
 
 @pytest.mark.parametrize("response", [SIZED, CHUNKED])

@@ -1,5 +1,6 @@
 """Kinds and their handlers, under each server."""
 
+import asyncio
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -68,6 +69,12 @@ def test_a_call_gets_a_typed_reply_and_takes_effect_once(key: str) -> None:
     assert stock.call_sync(key, Reserve(key), Reserved | SoldOut) == SoldOut(key)
     with pytest.raises(FunkError, match="the reply is a sold-out"):
         stock.call_sync(key, Reserve(key), Reserved)
+
+
+@pytest.mark.usefixtures("beside")
+def test_both_forms_of_a_call_send_the_same_idempotency_key(key: str) -> None:
+    assert stock.call_sync(key, Reserve(key), Reserved, idempotency_key="Müller ") == Reserved(key)
+    assert asyncio.run(stock.call(key, Reserve(key), Reserved, idempotency_key="Müller ")) == Reserved(key)
 
 
 @pytest.mark.usefixtures("outside")

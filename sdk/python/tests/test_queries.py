@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from funk_cluster import Kind, QueryError, Term, transaction
+from funk_cluster import FunkError, Kind, QueryError, Term, transaction
 from funk_cluster._terms import encode
 from funk_cluster.testing import Cluster
 from hypothesis import given
@@ -100,6 +100,18 @@ def test_queries_follow_the_values(key: str) -> None:
     assert tickets.keys_sync(prefix=key, after=a).keys() == [b, c, d]
     listed = asyncio.run(tickets.keys(prefix=key, limit=2, states=Ticket))
     assert [found.value for found in listed.entries] == [Ticket(key, -1), None]
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_newer_value_fails_only_its_own_entry(key: str) -> None:
+    older, newer = Kind("rolled", int), Kind("rolled", int, version=2, migrate=lambda _, old: old)
+    store(newer, f"{key}/a", 1)
+    store(older, f"{key}/b", 2)
+    page = older.keys_sync(prefix=key, states=int)
+    assert (page.keys(), page.entries[1].value) == ([f"{key}/a", f"{key}/b"], 2)
+    assert "version 2" in repr(page)
+    with pytest.raises(FunkError, match="has version 2"):
+        _ = page.entries[0].value
 
 
 def test_the_program_derives_the_terms_that_an_older_one_has_left_out(beside: Cluster, key: str) -> None:

@@ -37,7 +37,7 @@ export interface Found<V = undefined> {
   key: string;
   /** The encoded term that has matched. */
   term: Uint8Array;
-  /** Its durable value, if the query has `values: true`. */
+  /** Its durable value, if the query has `values: true`. If this program cannot read it, as that of a newer version, using it throws. */
   value: V;
 }
 
@@ -48,6 +48,8 @@ export interface Page<V = undefined> {
   /** The cursor of the next page, unless this is the last. */
   next: string | undefined;
 }
+
+type Entry = Body & { key: string; term: string };
 
 function conditions(query: Query): string[] {
   if (Object.prototype.toString.call(query) !== '[object Object]') throw new TypeError('a query is an object, such as { equal: TERM }');
@@ -82,12 +84,24 @@ export class Index<V, K = Term> {
   find(query?: Query<K>): Promise<Page>;
   async find(query: Query<K> = {}): Promise<Page<V | undefined>> {
     const text = await find(running.getStore(), [this.#target, ...conditions(query as Query)].join('&'));
-    const { entries, next } = json.decode<{ entries: (Body & { key: string; term: string })[]; next: string | null }>(text);
-    const decode = (entry: Body) => ((entry.text ?? entry.base64) === undefined ? undefined : this.#codec.decode(bodyOf(entry)));
-    return {
-      entries: entries.map((entry) => ({ key: unescapeBytes(entry.key).toString(), term: unescapeBytes(entry.term), value: decode(entry) })),
-      next: next ?? undefined,
-    };
+    const { entries, next } = json.decode<{ entries: Entry[]; next: string | null }>(text);
+    return { entries: entries.map((entry) => this.#found(entry)), next: next ?? undefined };
+  }
+
+  /** A value that cannot be read fails only where it is used, so that one entity cannot fail a whole page. */
+  #found(entry: Entry): Found<V | undefined> {
+    const [key, term] = [unescapeBytes(entry.key).toString(), unescapeBytes(entry.term)];
+    try {
+      return { key, term, value: (entry.text ?? entry.base64) === undefined ? undefined : this.#codec.decode(bodyOf(entry)) };
+    } catch (error) {
+      return {
+        key,
+        term,
+        get value(): never {
+          throw error;
+        },
+      };
+    }
   }
 
   /** The number of entries in all pages. It stops at `upTo`, which is at most 100,000. */

@@ -102,6 +102,10 @@ app.post('/unrouted/:key/:action', carts.nodeHandler((request) => request.params
 
 const keyless = {
   events: () => events,
+  async oldBalances(prefix) {
+    const { entries } = await oldAccounts.keys.find({ prefix, values: true });
+    return (await Promise.allSettled(entries.map(async (entry) => entry.value.balance))).map(({ value, reason }) => value ?? reason.status);
+  },
   add: ({ key, idempotencyKey }) => stock.call(key, Add(1), { idempotencyKey }),
   trace: (traceparent) => stock.call('traced', Trace(), { traceparent }),
   tail: ({ key, count }) => collect(carts.tail(key, 'events'), count),

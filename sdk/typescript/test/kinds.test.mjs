@@ -56,6 +56,12 @@ test('an older program cannot damage a value of a newer version', async () => {
   assert.deepEqual(await post('/account/ann/get'), { cents: 151 });
 });
 
+test('a value of a newer version fails only its own entry of a page', async () => {
+  await post('/account/rolled-a/set', { cents: 1 });
+  await post('/account/rolled-b/old/set', { balance: 2 });
+  assert.deepEqual(await post('/keyless/oldBalances', 'rolled-'), [500, 2]);
+});
+
 test('messages of one shape reach the handlers of their types', async () => {
   for (let round = 0; round < 2; round++) await post('/cart/buyer/send', ['fig', 'Reserve']);
   assert.deepEqual(await take(2, 'buyer'), ['reserved', 'sold out']);

@@ -301,17 +301,15 @@ impl<T> Query<T> {
     }
 
     /// Also reads the durable state of each entity. One without a state has the default.
+    ///
+    /// A state that cannot be read fails the page. [`try_states`](Self::try_states) returns the others.
     pub fn states<S: EntityState>(self) -> Query<S> {
-        self.with_values(|value| {
-            let state = value.map_or_else(|| Ok(S::default()), |value| json::decode(&value));
-            state.map_err(|problem| {
-                let message = format!(
-                    "a state cannot be read as {}: {problem}",
-                    std::any::type_name::<S>()
-                );
-                Error::new(ErrorKind::Unreadable, message)
-            })
-        })
+        self.with_values(read_state)
+    }
+
+    /// Like [`states`](Self::states), with a result for each entry. During a rollout, some states may be of a newer version.
+    pub fn try_states<S: EntityState>(self) -> Query<Result<S, Error>> {
+        self.with_values(|value| Ok(read_state(value)))
     }
 
     /// The same as bytes: JSON, or what a program behind the proxy has stored.
@@ -415,6 +413,15 @@ impl<T> Query<T> {
         });
         Ok(Page { entries, next })
     }
+}
+
+fn read_state<S: EntityState>(value: Option<Bytes>) -> Result<S, Error> {
+    let state = value.map_or_else(|| Ok(S::default()), |value| json::decode(&value));
+    state.map_err(|problem| {
+        let name = std::any::type_name::<S>();
+        let message = format!("a state cannot be read as {name}: {problem}");
+        Error::new(ErrorKind::Unreadable, message)
+    })
 }
 
 impl<T: Send + 'static> IntoFuture for Query<T> {

@@ -216,6 +216,15 @@ fn queries_select_ranges_in_both_directions_and_in_pages() {
             (&page.entries[1].value.tags[0][..], page.next),
             ("tc", None)
         );
+        #[derive(Default, Serialize, Deserialize)]
+        struct Cheap {
+            tags: Vec<String>,
+            price: u8,
+        }
+        let page = prices().try_states::<Cheap>().await.unwrap();
+        let unreadable = page.entries.iter().filter(|found| found.value.is_err());
+        assert!((1..page.entries.len()).contains(&unreadable.count()));
+        assert!(prices().states::<Cheap>().await.is_err());
         for (query, part) in [
             (prices().cursor(Some("?".to_owned())), "cursor"),
             (prices().equal(f64::NAN), "no term"),

@@ -21,7 +21,7 @@ MAX_IDLE_CONNECTIONS = 256
 MAX_IDLE_TIME = 5
 RECEIVE_BYTES = 64 << 10
 MAX_HEAD_BYTES = 1 << 20
-ILLEGAL_IN_HEADER = re.compile(r"[\r\n\0]")
+ILLEGAL_IN_HEADER = re.compile(r"[\0-\x08\n-\x1f\x7f]")
 
 Address = tuple[str, int]
 # With names in lower case.
@@ -35,6 +35,12 @@ class Request:
     url: str = field(repr=False)
     content: bytes = b""
     headers: Headers = field(default_factory=dict)
+
+    def encoded_headers(self) -> list[tuple[bytes, bytes]]:
+        """What both HTTP clients send. In HTTP, spaces around a value are no part of it."""
+        if any(map(ILLEGAL_IN_HEADER.search, self.headers.values())):
+            raise ValueError("a header, such as an idempotency key, cannot contain a line break or another control character")
+        return [(name.encode(), value.strip(" \t").encode()) for name, value in self.headers.items()]
 
 
 @dataclass
@@ -118,10 +124,10 @@ def _take_idle(address: Address) -> Connection | None:
 def _encode(request: Request) -> tuple[Address, bytes]:
     authority, _, path = request.url.removeprefix("http://").partition("/")
     host, _, port = authority.partition(":")
-    lines = [f"{request.method} /{path} HTTP/1.1", f"host: {authority}", f"content-length: {len(request.content)}", *map(": ".join, request.headers.items())]
-    if ILLEGAL_IN_HEADER.search("".join(lines)):
-        raise ValueError("a header, such as an idempotency key, cannot contain a line break or a zero byte")
-    return (host, int(port)), "\r\n".join([*lines, "", ""]).encode() + request.content
+    start = f"{request.method} /{path} HTTP/1.1\r\nhost: {authority}\r\ncontent-length: {len(request.content)}"
+    if ILLEGAL_IN_HEADER.search(request.url):
+        raise ValueError("the proxy's URL contains a line break or another control character")
+    return (host, int(port)), b"\r\n".join([start.encode(), *map(b": ".join, request.encoded_headers()), b"", request.content])
 
 
 async def send(request: Request, on_head: Callable[[int, Headers], None]) -> Response:

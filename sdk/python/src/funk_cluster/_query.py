@@ -50,7 +50,23 @@ class Found(Generic[T]):
     term: bytes
     """The encoded term that has matched."""
     value: T
-    """The entity's durable value, if the query has `states`."""
+    """The entity's durable value, if the query has `states`. If this program cannot read it, as that of a newer version, using it raises the error."""
+
+
+class UnreadableFound(Found[Any]):
+    """Fails only where its value is used, so that one entity cannot fail a whole page."""
+
+    _error: Exception
+
+    def __init__(self, key: str, term: bytes, error: Exception) -> None:
+        vars(self).update(key=key, term=term, _error=error)
+
+    def __repr__(self) -> str:
+        return f"Found(key={self.key!r}, term={self.term!r}, value=<{self._error!r}>)"
+
+    @property
+    def value(self) -> Any:
+        raise self._error
 
 
 @dataclass(frozen=True)
@@ -182,8 +198,11 @@ def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Condit
         kind._check_model(states)
 
     def found(entry: dict[str, str]) -> Found[Any]:
-        value = load(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None
-        return Found(unescape(entry["key"]), unquote_to_bytes(entry["term"]), value)
+        key, term = unescape(entry["key"]), unquote_to_bytes(entry["term"])
+        try:
+            return Found(key, term, load(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None)
+        except Exception as error:
+            return UnreadableFound(key, term, error)
 
     page = yield from _find(kind, index, {"values": None if states is None else "true"}, conditions)
     return Page([*map(found, page["entries"])], page["next"])

@@ -203,7 +203,7 @@ def check_may_block() -> None:
 
 def _perform(step: Step) -> Response | None:
     if isinstance(step, Exchange):
-        request = httpx2.Request(step.request.method, step.request.url, content=step.request.content, headers=step.request.headers)
+        request = httpx2.Request(step.request.method, step.request.url, content=step.request.content, headers=step.request.encoded_headers())
         response = _transport(os.getpid()).handle_request(request)
         step.on_head(response.status_code, response.headers)
         return Response(response.status_code, response.headers, response.read())
