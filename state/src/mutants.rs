@@ -299,6 +299,8 @@ funk::declare_mutants! {
     WaitingCountsAsWork = "waiting-counts-as-work",
     /// A request lets no further handler start (rule E32).
     RequestsStarveBackground = "requests-starve-background",
+    /// In an `App`, background work does not wait for the window of the requests (rule Q10).
+    BurstHidesQueue = "burst-hides-queue",
     /// A node with a backlog scans only for its oldest records (rule E39).
     BacklogHidesRecentWork = "backlog-hides-recent-work",
     /// Recent work waits in the same lane as the backlog (rule E39).

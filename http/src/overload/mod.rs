@@ -106,6 +106,17 @@ impl Limiter {
         ticket.expect("background work is not shed")
     }
 
+    /// Whether requests wait, or the application seems to queue.
+    pub fn is_congested(&self) -> bool {
+        let now = self.environment.monotonic();
+        self.state().queue.is_congested(now)
+    }
+
+    /// Like [`admit_background`](Self::admit_background), for work that may not use the queue of the requests (rule Q10). Cancel safe.
+    pub async fn await_room(self: &Arc<Self>) {
+        self.admit_background().await.withdraw();
+    }
+
     /// `None`: the request is shed.
     async fn admit(self: &Arc<Self>, class: Class, key: Option<&Bytes>) -> Option<Ticket> {
         let ticket = |sent| Ticket {

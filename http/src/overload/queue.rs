@@ -87,6 +87,12 @@ impl<W> Queue<W> {
         self.requests.is_empty() && self.background.is_empty()
     }
 
+    /// Whether requests wait, or the application seems to queue.
+    pub(super) fn is_congested(&mut self, clock: Duration) -> bool {
+        self.advance(clock);
+        !self.requests.is_empty() || self.window.is_limited()
+    }
+
     pub(super) fn waiting_requests(&self) -> usize {
         self.requests.len()
     }

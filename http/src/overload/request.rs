@@ -69,6 +69,11 @@ impl LimitedRequest {
         Ok(())
     }
 
+    /// The limiter that the current request has passed.
+    pub fn limiter() -> Option<Arc<Limiter>> {
+        Some(Self::current()?.limiter.clone())
+    }
+
     /// The current request waits for another one, so its latency says nothing about the application.
     pub fn withdraw() {
         if let Some(request) = Self::current() {

@@ -255,6 +255,40 @@ fn e32_slow_handlers_do_not_pile_up_ahead_of_requests() {
 }
 
 #[test]
+fn q10_requests_that_overload_a_pool_are_shed_beside_a_burst() {
+    const REQUESTS: usize = 800;
+    simulate(async {
+        // The pool serves 50 a second, and 100 requests arrive.
+        let (world, pool) = with_pool(1).await;
+        let mut keys = beside(&world, "quiet", REQUESTS + 200);
+        let burst = Order::Send(keys.split_off(REQUESTS), Order::Work.into());
+        let work = async |worker: Entity<Worker>| use_pool(worker.dependency(), worker.key()).await;
+        let node = &world.nodes[&world.owner("quiet")];
+        let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
+        let layer = layer.queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+        let routes = Router::new().route("/{key}", any(work));
+        let node = node.entities.behind(layer, routes);
+        let request = async |(n, key): (u64, &String)| {
+            sleep(10 * n).await;
+            let path = format!("/{key}");
+            let response = tokio::time::timeout(ms(5_000), post(&node, &path, &[], "")).await;
+            response.map_or(0, |(status, ..)| status)
+        };
+        let (statuses, ()) = tokio::join!(join_all((0..).zip(&keys).map(request)), async {
+            sleep(1_000).await;
+            world.client.ask("sender", burst).await.unwrap().unwrap();
+        });
+        let [served, timed_out] =
+            [200, 0].map(|wanted| statuses.iter().filter(|status| **status == wanted).count());
+        let messages = pool.uses.load(Relaxed) - served;
+        assert!(
+            timed_out == 0 && served >= 300 && messages >= 50,
+            "{timed_out} requests timed out, {served} were served, and {messages} messages"
+        );
+    });
+}
+
+#[test]
 fn e32_a_burst_of_messages_timers_or_jobs_slows_requests_at_most_twice() {
     const BURST: usize = 250;
     simulate(async {

@@ -3,9 +3,13 @@
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+#[cfg(feature = "http")]
+use std::sync::{Arc, OnceLock};
 
 use funk::ShardId;
 use funk::time::Time;
+#[cfg(feature = "http")]
+use funk_http::internal::proxy::Limiter;
 
 use crate::engine::top::{Recent, Tally};
 use crate::format::record::{ARE_KEYS_SECRET, RecordKey};
@@ -25,6 +29,9 @@ pub(crate) struct Traffic {
     tables: Box<[Table; TABLES]>,
     /// The [`Time`] at which the latest request began, or 0 if there has been none.
     pub(crate) last_request: AtomicU64,
+    /// The limiter of the first HTTP request that has had one (rule Q10).
+    #[cfg(feature = "http")]
+    pub(crate) limiter: OnceLock<Arc<Limiter>>,
     /// Whether the schedule holds work back, and so needs to learn when requests end.
     pub(crate) is_holding: AtomicBool,
     /// Whether an HTTP layer of this node may take its keys from credentials.

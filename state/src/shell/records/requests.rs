@@ -38,6 +38,12 @@ impl Records {
             return None;
         }
         traffic.last_request.store(now.0, Relaxed);
+        #[cfg(feature = "http")]
+        if traffic.limiter.get().is_none()
+            && let Some(limiter) = LimitedRequest::limiter()
+        {
+            traffic.limiter.get_or_init(|| limiter);
+        }
         let is_holding = traffic.is_holding.load(Relaxed);
         is_holding.then(|| Timed(self.shards.clone(), now))
     }

@@ -93,15 +93,22 @@ impl Scheduler {
         }
     }
 
-    /// Waits until the program behind a proxy can spare a worker (rule Q6). The result is to be kept while the work runs.
+    /// Waits until the application can spare a worker (rules Q6 and Q10). The result is to be kept while the work runs.
     async fn await_worker(&self, work: Background, class: Class) -> Option<Box<dyn Send>> {
-        let Some(pace) = &self.kinds.pace else {
-            return Some(Box::new(()));
-        };
-        let _turn = self
-            .await_turn(&self.worker_turns[work as usize], class)
-            .await?;
-        Some(pace(work).await)
+        let turn = self.await_turn(&self.worker_turns[work as usize], class);
+        if let Some(pace) = &self.kinds.pace {
+            let _turn = turn.await?;
+            return Some(pace(work).await);
+        }
+        #[cfg(feature = "http")]
+        if let Some(limiter) = self.node.traffic.limiter.get()
+            && limiter.is_congested()
+            && !crate::mutants::mutated(crate::mutants::Mutant::BurstHidesQueue)
+        {
+            let _turn = turn.await?;
+            limiter.await_room().await;
+        }
+        Some(Box::new(()))
     }
 
     /// Waits until fewer jobs run than `job_concurrency` allows.
