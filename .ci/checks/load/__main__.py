@@ -4,7 +4,7 @@ In the first rows, each node is a proxy with `--state log` and a program with fo
 background work are repeated for each setup: a Node program behind proxies or an `App`, on the log or on PostgreSQL.
 
 Requests are sent when they are due, whatever became of earlier ones, and have an idempotency key only in the rows about kills.
-Fails if a row misses its target. It needs a machine that is otherwise idle.
+Fails if a row exceeds its bounds. It needs a machine that is otherwise idle.
 """
 
 import argparse
@@ -50,13 +50,13 @@ async def main() -> None:
     if not options.benches and any("(app" in name for name, _, _ in lines):
         parser.error("the setups with an `App` need --benches; build it with `cargo build --profile dist -p funk-benches`, or choose others with --setup")
     seed_random()
-    print("| situation | result | target |\n| --- | --- | --- |")
-    missed = []
+    print("| situation | result | bounds |\n| --- | --- | --- |")
+    failed = []
     for name, situation, measure in lines:
-        result, is_met = await measure()
-        print(f"| {situation} | {result} | {'met' if is_met else 'missed'} |", flush=True)
-        missed += [] if is_met else [name]
-    expect(not missed, f"these rows missed their targets: {'; '.join(missed)}")
+        result, holds = await measure()
+        print(f"| {situation} | {result} | {'held' if holds else 'exceeded'} |", flush=True)
+        failed += [] if holds else [name]
+    expect(not failed, f"these rows exceeded their bounds: {'; '.join(failed)}")
 
 
 if __name__ == "__main__":

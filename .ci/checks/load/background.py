@@ -1,4 +1,8 @@
-"""The rows about background work beside requests. Each measures both sides, on one setup."""
+"""The rows about background work beside requests. Each measures both sides, on one setup.
+
+The rate of a burst and the latency of requests trade against each other, and depend on the number of cores. So a row names the
+targets that it misses, and fails only beyond wider bounds.
+"""
 
 import asyncio
 import itertools
@@ -31,6 +35,11 @@ PROBES = ("timer", "message", "job")
 # The four workers of each program take 40 ms for a pooled request or message.
 POOL_CAPACITY = NODES * 100
 TRANSFERS, IN_FLIGHT = 15_000, 64
+
+
+def missed(targets: dict[str, bool]) -> str:
+    names = [name for name, is_met in targets.items() if not is_met]
+    return f"; misses {', '.join(names)}" if names else ""
 
 
 @asynccontextmanager
@@ -82,7 +91,8 @@ async def steady_timers(setup: Setup) -> Result:
     lateness, share = percentile(late, 99), len(late) / (DEVICE_RATE * seconds)
     before, after = latency_ms(alone, 99), latency_ms(beside, 99)
     result = f"{len(late):,} fired, p99 {lateness:.2f} s late; {failures(beside)} requests failed, their p99 went from {before:.0f} to {after:.0f} ms"
-    return result, share >= 0.95 and lateness <= 0.5 and failures(beside) == 0 and after <= 2 * before
+    result += missed({"twice the p99": after <= 2 * before})
+    return result, share >= 0.95 and lateness <= 0.5 and failures(beside) == 0 and after <= max(2 * before, 100)
 
 
 async def send_burst(cluster: Counters, size: int, pause: float, name: str = "burst") -> float:
@@ -177,8 +187,14 @@ async def burst(setup: Setup, prepare: Callable[[Counters, int, float], Awaitabl
         f"their median went from {before:.0f} to {median:.0f} ms, p99 is {p99:.0f} ms; late by at most: "
     )
     result += ", ".join(f"a {name} {seconds:.2f} s" for name, seconds in seen.lateness.items())
-    are_requests_quick = failures(seen.beside) == 0 and median <= max(2 * before, before + 10) and p99 <= 100
-    return result, seen.rate >= 0.6 * rate_alone and are_requests_quick and max(seen.lateness.values()) <= 1
+    share, latest = seen.rate / rate_alone, max(seen.lateness.values())
+    result += missed({
+        "0.6 of the rate": share >= 0.6,
+        "the median": median <= max(2 * before, before + 10),
+        "a p99 of 100 ms": p99 <= 100,
+        "a lateness of 1 s": latest <= 1,
+    })
+    return result, failures(seen.beside) == 0 and share >= 0.25 and p99 <= 1000 and latest <= 2
 
 
 async def saturated(setup: Setup) -> Result:
@@ -188,9 +204,9 @@ async def saturated(setup: Setup) -> Result:
         await asyncio.sleep(at - time.time() - 2)
         load = asyncio.create_task(offer(2 * POOL_CAPACITY, seconds + 2, lambda number: cluster.order(f"k{number}", number, 5, name="pooled")))
         await asyncio.sleep(seconds + 2)
-        handled = (await cluster.stats()).handled
+        stats = await cluster.stats()
         statuses = [response.status for due, response in await load if due >= 2]
-    background, served = (100 * count / (POOL_CAPACITY * seconds) for count in (handled, statuses.count(200)))
+    background, served = (100 * rate / POOL_CAPACITY for rate in (stats.handled / (stats.last - at), statuses.count(200) / seconds))
     result = f"messages got {background:.0f} % of the workers, and requests {served:.0f} %; {statuses.count(503):,} shed, {statuses.count(0):,} timed out"
     return result, background >= 10 and background + served >= 80 and statuses.count(0) <= len(statuses) / 100
 
@@ -205,7 +221,7 @@ async def slow_burst(setup: Setup) -> Result:
     beside = [response for due, response in timed if due >= 1]
     median, p99 = latency_ms(beside, 50), latency_ms(beside, 99)
     result = f"messages got {100 * share:.0f} % of the workers; {failures(beside)} requests failed, their median is {median:.0f} ms, p99 {p99:.0f} ms"
-    return result, share >= 0.6 and failures(beside) == 0 and p99 <= 1000
+    return result + missed({"a p99 of 1 s": p99 <= 1000}), share >= 0.6 and failures(beside) == 0 and p99 <= 2000
 
 
 async def transfers(setup: Setup) -> Result:

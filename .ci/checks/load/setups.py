@@ -82,8 +82,14 @@ class Counters(Cluster):
         """Increments a counter through the node with this number. `order` says what else to do."""
         return await request(self.nodes[number % NODES].port, "POST", f"/counters/{key}", json.dumps(order).encode(), timeout)
 
+    async def stats_of(self, node: Node) -> Response:
+        """An overloaded `App` may shed this request too."""
+        while (response := await request(node.port if self.is_app else node.program_port, "GET", "/stats")).status == 503:
+            pass
+        return response
+
     async def stats(self) -> Stats:
-        responses = await asyncio.gather(*(request(node.port if self.is_app else node.program_port, "GET", "/stats") for node in self.nodes))
+        responses = await asyncio.gather(*map(self.stats_of, self.nodes))
         expect(all(response.status == 200 for response in responses), "a program does not report its figures")
         each = [json.loads(response.body) for response in responses]
         begun = dict[str, list[tuple[float, float]]]()
