@@ -283,10 +283,17 @@ FULL = [
     ),
     full(
         "book",
-        "the site in Chromium: search, navigation and the references; the documentation of the crates that are not published",
+        "the site in Chromium: search, tabs, navigation and the references; the documentation of the crates that are not published",
         f""".ci/book rustdoc build browser
         {RUSTDOC}""",
         load=Load.CLOCK, paths=(*MANUAL, ".ci/checks/site"), tests=TESTED, tools=("chromium", "node", "mdbook"),
+    ),
+    full(
+        "getting-started",
+        "the commands of docs/learning/getting-started.md, word for word, in each language",
+        '.ci/tool site.getting_started "$funk" --shop "$examples/shop"',
+        load=Load.CLOCK, after=("build",), uses=(*PROGRAM, "funk-cluster"), tools=("node", "curl"),
+        paths=("docs/learning/getting-started.md", "README.md", "cluster/examples/shop.rs", "sdk/python", "sdk/typescript"),
     ),
     full(
         "deploy",

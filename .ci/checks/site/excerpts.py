@@ -2,6 +2,8 @@
 
 Each paragraph of a block of Rust, Python or TypeScript must occur in one of SOURCES, apart from layout and comments. A block that is
 marked as in `rust,ignore` is exempt, unless it is the first of its page. The tests of the quick starts run their blocks themselves.
+
+The Python and TypeScript of *Getting started* count as sources too, because `.ci/full getting-started` runs them.
 """
 
 import re
@@ -26,6 +28,7 @@ SOURCES = {
 }
 ALIASES = {"rs": "rust", "py": "python", "typescript": "ts", "javascript": "ts", "js": "ts"}
 QUICK_STARTS = {"docs/learning/python.md", "docs/learning/typescript.md"}
+GETTING_STARTED = "docs/learning/getting-started.md"
 QUICK_START = re.compile(r"^## Quick start$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 BLOCK = re.compile(r"^ *```(\w*)([^\n]*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 
@@ -61,6 +64,9 @@ def main() -> int:
         language: "".join(normalised((ROOT / file).read_text(encoding="utf-8"), language) for file in files)
         for language, files in SOURCES.items()
     }
+    for label, _, code in BLOCK.findall((ROOT / GETTING_STARTED).read_text(encoding="utf-8")):
+        if (language := ALIASES.get(label, label)) in ("python", "ts"):
+            sources[language] += normalised(code, language)
     pages = ["README.md", *sorted(page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md"))]
     problems = [problem for page in pages if not page.startswith("docs/internals/") for problem in problems_of(page, sources)]
     for problem in problems:
