@@ -16,6 +16,7 @@ from ..project import ROOT
 
 HERE = Path(__file__).resolve().parent
 SUMMARY = Path("docs/SUMMARY.md")
+LANDING_PAGE = Path("docs/home.md")
 IMAGES = {".png", ".svg"}
 LANGUAGES = {".mjs": "js", ".service": "ini", ".txt": "text", "": "text"}
 # Code matches first, so that what looks like a link in it stays as it is.
@@ -27,7 +28,10 @@ CODE_OR_LINK = re.compile(
 
 def location(file: Path) -> Path:
     """Where the book has a file of the repository."""
-    if file.name == "README.md":
+    if file == LANDING_PAGE:
+        return Path("index.md")
+    # The repository's own README keeps its name, because the landing page is the index of the site.
+    if file.name == "README.md" and file.parent != Path():
         return file.with_name("index.md")
     if file.suffix in {".md", *IMAGES}:
         return file
@@ -73,11 +77,11 @@ def write_input(output: Path) -> None:
     settings = (HERE / "book.toml").read_text(encoding="utf-8") + "\n[output.html.redirect]\n"
     linked: set[Path] = set()
     for page in pages:
-        text, targets = relink(page, page.parent)
+        text, targets = relink(page, location(page).parent)
         write(location(page), text)
         linked.update(targets)
         # The program's messages name pages by their paths in the repository.
-        settings += f'"/{page}/index.html" = "../{location(page).stem}.html"\n'
+        settings += f'"/{page}/index.html" = "{os.path.relpath(location(page).with_suffix(".html"), page)}"\n'
 
     summary += "\n---\n\n- [Linked files]()\n"
     for file in sorted(linked.difference(pages)):
@@ -91,7 +95,7 @@ def write_input(output: Path) -> None:
 
     write(Path("SUMMARY.md"), summary)
     (output / "book.toml").write_text(settings, encoding="utf-8")
-    for asset in ("manual.css", "search.js"):
+    for asset in ("manual.css", "search.js", "tabs.js"):
         shutil.copy(HERE / asset, output)
 
 
