@@ -10,6 +10,27 @@ import { chromium } from 'playwright-core';
 const { SITE, CHROMIUM, FUNK_SCREENSHOTS } = process.env;
 /** Only a hang takes this long. */
 const TIMEOUT_MS = 120_000;
+const CHROMIUM_FLAGS = [
+  '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync',
+  '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1',
+];
+/** What a newcomer searches for, and the page that must be among the first three results. */
+const SEARCHES = {
+  'getting started': 'learning/getting-started',
+  'quickstart': 'learning/getting-started',
+  'install': 'learning/getting-started',
+  'workflow': 'building/steps',
+  'durable execution': 'building/steps',
+  'point in time recovery': 'operating/archive',
+  'change data capture': 'building/changes',
+  'actor': 'building/entities',
+  'rate limit': 'building/http',
+  'cron': 'building/entities',
+  'websocket': 'building/rooms',
+  'kubernetes': 'operating/production',
+  'backup': 'operating/backups',
+  'temporal': 'learning/coming-from-other-systems',
+};
 
 let server, browser, root;
 
@@ -18,7 +39,7 @@ before(async () => {
   server = spawn('python3', ['-u', '-m', 'http.server', '--bind', '127.0.0.1', '--directory', dirname(SITE), '0'], { stdio: ['ignore', 'pipe', 'ignore'] });
   const [line] = await once(createInterface(server.stdout), 'line');
   root = `http://127.0.0.1:${/port (\d+)/.exec(line)[1]}/${basename(SITE)}/`;
-  browser = await chromium.launch({ executablePath: CHROMIUM, args: ['--disable-gpu', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'] });
+  browser = await chromium.launch({ executablePath: CHROMIUM, args: CHROMIUM_FLAGS });
 });
 
 after(async () => {
@@ -37,7 +58,7 @@ function visit(name, path, read) {
     page.on('request', (request) => request.url().startsWith(root) || problems.push(request.url()));
     page.on('response', (response) => response.status() < 400 || problems.push(response.url()));
     await page.goto(root + path);
-    await read(page);
+    await read(page, t);
     assert.deepEqual(problems, []);
   });
 }
@@ -65,6 +86,84 @@ visit('a search finds flags, and names inside code', 'docs/limits.html', async (
     await page.locator('#mdbook-searchbar').fill(query);
     await page.keyboard.press('End');
     await page.locator(`#mdbook-searchresults a[href*="/${chapter}.html?highlight=${query}#"]`).first().waitFor();
+  }
+});
+
+/** Searches, and returns the paths of the results' pages, in order. */
+async function search(page, query) {
+  await page.locator('#mdbook-searchbar').fill(query);
+  await page.keyboard.press('End');
+  await page.locator('#mdbook-searchresults-header', { hasText: `'${query}'` }).waitFor();
+  const links = await page.locator('#mdbook-searchresults a').evaluateAll((all) => all.map((link) => link.href));
+  return links.map((link) => link.slice(root.length).split('.html')[0]);
+}
+
+visit("a newcomer's searches find their pages", '', async (page, t) => {
+  await page.locator('#mdbook-search-toggle').click();
+  for (const [query, expected] of Object.entries(SEARCHES)) {
+    await t.test(query, async (t) => {
+      const first = (await search(page, query)).slice(0, 3);
+      t.diagnostic(first.join(', '));
+      assert.ok(first.includes(`docs/${expected}`), `${expected} is not among ${first}`);
+    });
+  }
+});
+
+visit('the internals and the changelog come last in a search, but are found', '', async (page) => {
+  await page.locator('#mdbook-search-toggle').click();
+  assert.doesNotMatch((await search(page, 'receipt')).slice(0, 10).join(), /internals|CHANGELOG/);
+  assert.ok((await search(page, 'M10a')).slice(0, 3).includes('docs/internals/protocol/membership'));
+});
+
+const tab = (page, name) => page.getByRole('tab', { name }).first();
+const selectedTabs = (page) => page.getByRole('tab', { selected: true }).allTextContents();
+const shownCode = async (page) => (await page.locator('[role=tabpanel] pre:visible').allTextContents()).join();
+
+visit('a tab switches the whole page, and other pages remember it', 'docs/learning/getting-started.html', async (page) => {
+  assert.deepEqual(await selectedTabs(page), Array(5).fill('Rust'));
+  assert.doesNotMatch(await shownCode(page), /funk dev/);
+  await tab(page, 'Python').click();
+  assert.deepEqual(await selectedTabs(page), Array(5).fill('Python'));
+  assert.match(await shownCode(page), /pip install.*FastAPI.*uvicorn.*8080.*8090/s);
+  assert.doesNotMatch(await shownCode(page), /axum|express|8081/);
+  await see(tab(page, 'Python'), 'tabs');
+  for (const chapter of ['calls', 'queries', 'rooms', 'sdks', 'steps']) {
+    await page.goto(`${root}docs/building/${chapter}.html`);
+    assert.deepEqual([...new Set(await selectedTabs(page))], ['Python'], chapter);
+  }
+});
+
+visit('the arrow keys move between tabs, and do not turn the page', 'docs/building/calls.html', async (page) => {
+  await tab(page, 'Rust').press('ArrowLeft');
+  assert.deepEqual(await selectedTabs(page), ['TypeScript']);
+  await page.keyboard.press('ArrowRight');
+  await page.waitForLoadState('networkidle');
+  assert.deepEqual([await selectedTabs(page), page.url()], [['Rust'], `${root}docs/building/calls.html`]);
+});
+
+visit('a search result opens the tab that has its word', 'docs/building/calls.html?highlight=dataclass', async (page) => {
+  assert.deepEqual(await selectedTabs(page), ['Python']);
+});
+
+visit('the landing page fits a phone, and leads to Getting started', '', async (page) => {
+  assert.equal(await page.title(), 'Durable state for every key - funk');
+  await page.setViewportSize({ width: 390, height: 800 });
+  await page.reload();
+  assert.ok(await page.locator('#mdbook-content').evaluate((content) => content.scrollWidth <= content.clientWidth));
+  await see(page.locator('main h1'), 'landing-phone');
+  await page.locator('main').getByRole('link', { name: 'Get started' }).click();
+  await page.waitForURL(`${root}docs/learning/getting-started.html`);
+});
+
+visit('the landing page and the README show the picture of a failover in both themes', '', async (page) => {
+  for (const colorScheme of ['light', 'dark']) {
+    await page.emulateMedia({ colorScheme });
+    for (const name of ['index', 'README']) {
+      await page.goto(`${root}${name}.html`);
+      const image = page.locator('main img[src$="failover.svg"]').first();
+      await image.evaluate((element) => element.decode());
+      await see(image, `${name}-${colorScheme}`);
+    }
   }
 });
 
