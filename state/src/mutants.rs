@@ -207,8 +207,26 @@ funk::declare_mutants! {
     ArchiveHidesGap = "archive-hides-gap",
     /// Pruning keeps only the newest base (rule A5).
     PrunesNeededBase = "prunes-needed-base",
-    /// The archiver of another cluster ends a chain that is in use (rule A6).
+    /// Pruning trusts a clock that has just jumped ahead (rule A5).
+    PrunesAfterClockStep = "prunes-after-clock-step",
+    /// Pruning trusts a base from when the clock was behind (rule A5).
+    PrunesByBackdatedBase = "prunes-by-backdated-base",
+    /// The archiver of another cluster continues an archive (rule A6).
     CopyTakesArchive = "copy-takes-archive",
+    /// A cluster with an old copy of the store continues an archive (rule A6).
+    StaleStoreKeepsArchive = "stale-store-keeps-archive",
+    /// A cluster continues its archive although it has changed to an empty store (rule A6).
+    EmptyStoreKeepsArchive = "empty-store-keeps-archive",
+    /// A chain continues after the clock has gone back (rule A8).
+    ClockSetBackUnnoticed = "clock-set-back-unnoticed",
+    /// A chain continues after the clock has jumped ahead (rule A8).
+    ClockJumpUnnoticed = "clock-jump-unnoticed",
+    /// A time that the clock has shown twice is restored from any window that has it (rule A8).
+    RepeatedTimeGuessed = "repeated-time-guessed",
+    /// A request to a bucket that is throttling fails at once (rule A9).
+    BucketNotRetried = "bucket-not-retried",
+    /// An entity counts as unchanged although its rows differ (rule A10).
+    SelectionIgnoresRows = "selection-ignores-rows",
     /// A restore that should end in a suspension opens the store (rule A7).
     RestoreIgnoresSuspension = "restore-ignores-suspension",
     /// A copy of the entities that was made during a checkpoint is trusted (rule D6).

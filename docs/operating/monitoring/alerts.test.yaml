@@ -144,6 +144,7 @@ tests:
       - { series: 'funk_condition{job="shop",instance="a",condition="store-rolled-back"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="feed"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="feed-lag"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="archive-gap"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="timers-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="timers-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-failing"}', values: 0 1 0x7 1x10 0x9 }
@@ -169,6 +170,7 @@ tests:
           - { labels: '{alertname="FunkStoreRolledBack",condition="store-rolled-back"}', value: 1 }
           - { labels: '{alertname="FunkFeedFails",condition="feed"}', value: 1 }
           - { labels: '{alertname="FunkFeedLags",condition="feed-lag"}', value: 1 }
+          - { labels: '{alertname="FunkArchiveHasGap",condition="archive-gap"}', value: 1 }
           - { labels: '{alertname="FunkTimersFail",condition="timers-failing"}', value: 1 }
           - { labels: '{alertname="FunkTimersLate",condition="timers-late"}', value: 1 }
           - { labels: '{alertname="FunkMessagesFail",condition="messages-failing"}', value: 1 }

@@ -155,6 +155,14 @@ groups:
         annotations:
           summary: "The archiver or a handler of changes is behind, according to {{ $labels.node }}"
           description: "It misses changes once it is behind by more than `--feed`. `funk state feed` lists the readers, and can forget one that is gone."
+      - alert: FunkArchiveHasGap
+        expr: funk_condition{condition="archive-gap"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster's clock has stepped, so the archive has a gap, according to {{ $labels.node }}"
+          description: "Check NTP. `funk state archive URL --list` prints the times that can be restored. Pruning resumes an hour after the step."
       - alert: FunkTimersFail
         expr: funk_condition{condition="timers-failing"} == 1
         for: 5m

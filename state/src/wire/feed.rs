@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::format::feed::Record;
@@ -45,6 +46,21 @@ pub(crate) enum FeedCall {
     Status,
     /// Deletes some of the records up to this point that all stored readers have passed, and responds with whether there were any.
     Trim(Point),
+    /// Responds with the [`Identity`]. Since 0.1.4, like the following.
+    Identity,
+    /// Reports that the cluster's clock has stepped, so that an archive has a gap.
+    ClockStep { from_ms: u64, to_ms: u64 },
+}
+
+/// What shows whether an archive belongs to a cluster (rule A6).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) cluster: ClusterId,
+    /// `None` while the feed is off or starting.
+    pub(crate) timeline: Option<u64>,
+    /// The stored positions of all readers.
+    pub(crate) positions: Vec<Point>,
+    pub(crate) has_rows: bool,
 }
 
 /// The extent of the feed.

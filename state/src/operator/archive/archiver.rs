@@ -1,36 +1,39 @@
-//! Copies the feed into segments: rules A1, A2, A4 and A6.
+//! Copies the feed into segments: rules A1, A2, A4, A6 and A8.
 
 use std::convert::Infallible;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use funk::runtime::Environment;
+use funk::time::Time;
 use serde::Serialize;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
+use super::clock::{Reading, Step, start_ms};
 use super::format::{Header, OBJECT_BYTES, SEGMENTS, Segment, numbered};
 use super::objects::sealed;
+use super::owner::ADVICE;
 use super::{Archive, ArchiveError, Result, intact};
 use crate::api::client::EntityClient;
-use crate::internal::feed;
+use crate::internal::feed::{self, Records};
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::ErrorKind;
 use crate::types::feed::check_reader_name;
 use crate::types::feed::{FeedError, Gap};
 use crate::types::limits::MAX_COMMIT_BYTES;
+use crate::{later, lock};
 
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
 /// An archiver that stands by takes over when no segment has appeared for so long.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// After an error, and between two looks at another archiver's work.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Rule A6.
+/// A new timeline follows another archiver's segment only when that is so old (rule A6).
 const QUIET_MS: u64 = 10_000;
 /// How long the last segment may delay a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A cluster's clock that is further behind the archive has been set back.
-const MAX_CLOCK_LAG_MS: u64 = 60_000;
 
 /// The settings of an archiver.
 #[derive(Clone, Debug)]
@@ -87,6 +90,11 @@ pub enum Event {
         /// What it was.
         reason: String,
     },
+    /// It has started, and keeps each time for so long.
+    Retention {
+        /// `None` if it deletes nothing.
+        keep_ms: Option<u64>,
+    },
 }
 
 /// The newest segment.
@@ -96,6 +104,59 @@ pub(super) struct Tip {
     pub(super) header: Header,
     /// Whether this archiver has written it.
     pub(super) is_own: bool,
+    /// The last reading of the cluster's clock, if this archiver has written it.
+    reading: Option<Reading>,
+}
+
+/// A segment that is not written yet.
+struct Draft {
+    segment: Segment,
+    reading: Reading,
+    /// Whether it reaches the end of the feed.
+    is_current: bool,
+}
+
+impl Draft {
+    /// Adds a page that was requested at `asked_at` and has arrived by `now`, up to the first step of the clock.
+    fn extend(&mut self, page: Records, asked_at: Time, now: Time) -> Result<(), Step> {
+        let (Segment { header, commits }, reading) = (&mut self.segment, self.reading);
+        let advance = |header: &mut Header, time_ms: u64| {
+            if time_ms > header.time_ms || mutated(Mutant::ArchiveTimesFall) {
+                header.time_ms = time_ms;
+            }
+        };
+        for mut commit in page.records {
+            reading.check_commit(now, header.time_ms, commit.time_ms)?;
+            advance(header, commit.time_ms);
+            (commit.time_ms, header.end) = (header.time_ms, commit.end);
+            header.chain_bytes += commit.bytes.len() as u64;
+            commits.push(commit);
+        }
+        if let Some(time_ms) = page.complete_ms {
+            reading.check_next(now, header.time_ms, time_ms)?;
+            advance(header, time_ms);
+            (self.reading, self.is_current) = (Reading { time_ms, asked_at }, true);
+        }
+        Ok(())
+    }
+}
+
+/// Why a chain ends.
+enum Break {
+    Feed(Gap),
+    Clock(Step),
+}
+
+impl Break {
+    fn reason(&self) -> String {
+        match self {
+            Self::Feed(Gap::Trimmed) => {
+                "the feed has dropped changes that were not archived; raise --feed".to_owned()
+            }
+            Self::Feed(_) => "the feed has begun anew, as after a restore".to_owned(),
+            Self::Clock(step) => step.to_string(),
+        }
+    }
 }
 
 /// What the three loops of an archiver share.
@@ -110,6 +171,7 @@ pub(super) struct Archiver<'a> {
     pub(super) flush: Notify,
     /// The newest chain that is known to have a base.
     pub(super) based_chain: AtomicU64,
+    pub(super) clock_stepped_at: Mutex<Option<Time>>,
 }
 
 impl Archive {
@@ -117,8 +179,8 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// If the archive belongs to another cluster or a newer release, or the bucket ignores conditions. Also if the bucket is unavailable
-    /// or the feed is off at the start. All else is retried.
+    /// If the archive [belongs to another cluster](Self::take_over) or a newer release, or the bucket ignores conditions. Also if the
+    /// bucket is unavailable or the feed is off at the start. All else is retried.
     ///
     /// # Cancel safety
     ///
@@ -131,8 +193,12 @@ impl Archive {
         stop: impl Future<Output = ()>,
     ) -> Result<()> {
         check_reader_name(&options.reader)?;
+        let keep_ms = options.keep.map(|keep| later(0, keep));
+        report(Event::Retention { keep_ms });
+        let (sender, mut waits) = mpsc::channel(1);
+        let archive = self.clone().on_wait(move |text| _ = sender.try_send(text));
         let archiver = Archiver {
-            archive: self,
+            archive: &archive,
             client,
             options,
             environment: Environment::current(),
@@ -140,6 +206,13 @@ impl Archive {
             tip: watch::Sender::new(None),
             flush: Notify::new(),
             based_chain: AtomicU64::new(0),
+            clock_stepped_at: Mutex::new(None),
+        };
+        let report_waits = async {
+            while let Some(reason) = waits.recv().await {
+                archiver.warn(reason);
+            }
+            std::future::pending::<Infallible>().await
         };
         tokio::select! {
             biased;
@@ -147,6 +220,7 @@ impl Archive {
             error = archiver.follow() => return Err(error),
             never = archiver.save_positions() => match never {},
             never = archiver.maintain() => match never {},
+            never = report_waits => match never {},
         }
         let finished = archiver
             .environment
@@ -180,12 +254,12 @@ impl Archiver<'_> {
     async fn follow(&self) -> ArchiveError {
         loop {
             let result = match self.write_segments().await {
-                Ok(()) => self.stand_by().await,
-                error => error,
+                Ok(timeline) => self.stand_by(timeline).await,
+                Err(error) => Err(error),
             };
             let Err(error) = result else { continue };
             let is_fatal = match &error {
-                ArchiveError::Invalid(_) => true,
+                ArchiveError::Invalid(_) | ArchiveError::NotOwner(_) => true,
                 ArchiveError::Feed(FeedError::Cluster(error))
                     if error.kind() != ErrorKind::Invalid =>
                 {
@@ -203,22 +277,35 @@ impl Archiver<'_> {
 
     /// Archives all up to now. A write that the stop has cancelled may still take a number.
     async fn finish(&self) -> Result<()> {
-        let mut is_done = self.current().is_none_or(|tip| !tip.is_own);
+        let Some(mut reading) = self.current().and_then(|tip| tip.reading) else {
+            return Ok(());
+        };
+        let mut is_done = false;
         while !is_done && let Some(tip) = self.current() {
-            let (segment, is_current) = self.read_segment(&tip.header).await?;
-            is_done = self.append(tip.number + 1, segment).await? && is_current;
+            let draft = match self.read_segment(&tip.header, reading).await? {
+                Ok(draft) => draft,
+                Err(end) => {
+                    self.warn(format!(
+                        "the last changes were not archived: {}",
+                        end.reason()
+                    ));
+                    break;
+                }
+            };
+            (reading, is_done) = (draft.reading, draft.is_current);
+            is_done &= self.append(tip.number + 1, draft).await?;
         }
         Ok(())
     }
 
-    /// Returns when another archiver was faster.
-    async fn write_segments(&self) -> Result<()> {
-        let (mut number, mut segment) = self.first_segment().await?;
+    /// Returns the cluster's timeline when another archiver was faster.
+    async fn write_segments(&self) -> Result<u64> {
+        let (mut number, mut draft) = self.first_segment().await?;
         let (first, mut due) = (number, None);
         loop {
-            let header = segment.header.clone();
-            if !self.append(number, segment).await? {
-                return Ok(());
+            let (header, reading) = (draft.segment.header.clone(), draft.reading);
+            if !self.append(number, draft).await? {
+                return Ok(header.end.timeline);
             }
             if number == first {
                 (self.report)(Event::Writing);
@@ -228,111 +315,125 @@ impl Archiver<'_> {
                 self.environment.timeout(rest, self.flush.notified()).await;
             }
             let begun = self.environment.now();
-            (number, segment, due) = match self.read_segment(&header).await {
-                Ok((next, is_current)) => (number + 1, next, is_current.then_some(begun)),
-                Err(FeedError::Gap(_)) => {
-                    let (number, next) = self.first_segment().await?;
-                    (number, next, Some(begun))
-                }
-                Err(error) => return Err(error.into()),
+            (number, draft) = match self.read_segment(&header, reading).await? {
+                Ok(next) => (number + 1, next),
+                Err(_) => self.first_segment().await?,
             };
+            due = draft.is_current.then_some(begun);
         }
     }
 
     /// The segment that follows the newest in the bucket, with its number. It begins a new chain if it must.
-    async fn first_segment(&self) -> Result<(u64, Segment)> {
+    async fn first_segment(&self) -> Result<(u64, Draft)> {
+        let mut waited_for = None;
         loop {
             let (known, bases) = (self.current(), self.archive.bases().await?);
             let last = known.as_ref().map_or(0, |tip| tip.number);
             let last = self.archive.last_number(&bases, last).await?;
+            let asked_at = self.environment.now();
             let head = feed::head(self.client).await?;
+            let (timeline, time_ms) = (head.end.timeline, head.time_ms);
+            let reading = Reading { time_ms, asked_at };
             let previous = intact(self.archive.header(last).await)?;
-            let reason = match &previous {
-                Err(damage) => damage.to_string(),
-                Ok(header) if header.cluster != head.cluster => {
-                    return Err(ArchiveError::Invalid(format!(
-                        "the archive belongs to the cluster {:?}; give each cluster its own URL",
-                        header.cluster
-                    )));
-                }
-                Ok(header) => match self.read_segment(header).await {
-                    Ok((segment, _)) => return Ok((last + 1, segment)),
-                    Err(FeedError::Gap(Gap::Trimmed)) => {
-                        "the feed has dropped changes that were not archived; raise --feed".into()
-                    }
-                    Err(FeedError::Gap(_)) => "the feed has begun anew, as after a restore".into(),
-                    Err(error) => return Err(error.into()),
-                },
+            let newest = match &previous {
+                Ok(header) => Some(header.clone()),
+                Err(_) => self.archive.newest_header(&bases, last).await?,
             };
-            let is_own = known.is_some_and(|tip| tip.is_own && tip.number == last);
-            if let Ok(header) = &previous
-                && header.end.timeline != head.end.timeline
-                && header.time_ms.saturating_add(QUIET_MS) > head.time_ms
-                && !is_own
-                && !mutated(Mutant::CopyTakesArchive)
-            {
-                self.warn("waiting for the archiver of another cluster to stop; if this cluster is a copy, give it its own URL");
-                self.environment.sleep(SEGMENT_INTERVAL).await;
-                continue;
+            let own = known.filter(|tip| tip.number == last);
+            let own_reading = own.and_then(|tip| tip.reading);
+            if let Some(newest) = &newest {
+                self.archive.check_owner(newest, &head, self.client).await?;
+                if newest.end.timeline != timeline
+                    && newest.time_ms.abs_diff(time_ms) < QUIET_MS
+                    && own_reading.is_none()
+                {
+                    // One more segment may have been in flight when the timeline ended.
+                    if last > *waited_for.get_or_insert(last) + 1 {
+                        return Err(ArchiveError::NotOwner(format!(
+                            "the archiver of another cluster is writing the archive. {ADVICE}"
+                        )));
+                    }
+                    self.environment.sleep(SEGMENT_INTERVAL).await;
+                    continue;
+                }
             }
+            if let Err(error) = self.archive.write_label(self.client).await {
+                self.warn(format!("the cluster's id cannot be recorded: {error}"));
+            }
+            let (reason, step) = match &previous {
+                Err(damage) => (damage.to_string(), None),
+                Ok(header) => {
+                    let read = self.read_segment(header, own_reading.unwrap_or(reading));
+                    match read.await? {
+                        Ok(draft) => return Ok((last + 1, draft)),
+                        Err(Break::Clock(step)) => (step.to_string(), Some(step)),
+                        Err(end) => (end.reason(), None),
+                    }
+                }
+            };
             if last > 0 {
                 (self.report)(Event::Gap { reason });
             }
-            let header = Header {
-                cluster: head.cluster,
-                chain: last + 1,
-                start: head.end,
-                end: head.end,
-                time_ms: previous.map_or(0, |old| old.time_ms).max(head.time_ms),
-                chain_bytes: 0,
+            let archived_ms = newest.map_or(0, |header| header.time_ms);
+            if let Some(step) = step.or(Step::back(archived_ms, time_ms)) {
+                *lock(&self.clock_stepped_at) = Some(self.environment.now());
+                feed::report_clock_step(self.client, step.from_ms, step.to_ms).await?;
+            }
+            let draft = Draft {
+                segment: Segment::first(last + 1, &head, start_ms(archived_ms, time_ms, step)),
+                reading,
+                is_current: true,
             };
-            let commits = Vec::new();
-            return Ok((last + 1, Segment { header, commits }));
+            return Ok((last + 1, draft));
         }
     }
 
-    /// Also returns whether the segment reaches the end of the feed.
-    async fn read_segment(&self, previous: &Header) -> Result<(Segment, bool), FeedError> {
-        let (mut header, mut commits) = (previous.clone(), Vec::new());
-        let begun = self.environment.now();
+    /// Reads the commits that follow a segment. A step of the clock ends the result, and is reported by the next call.
+    async fn read_segment(
+        &self,
+        previous: &Header,
+        reading: Reading,
+    ) -> Result<Result<Draft, Break>, FeedError> {
+        let (mut header, commits) = (previous.clone(), Vec::new());
         header.start = previous.end;
-        let advance = |header: &mut Header, time_ms: u64| {
-            if time_ms > header.time_ms || mutated(Mutant::ArchiveTimesFall) {
-                header.time_ms = time_ms;
-            }
+        let mut draft = Draft {
+            segment: Segment { header, commits },
+            reading,
+            is_current: false,
         };
+        let begun = self.environment.now();
         loop {
-            let page = feed::records(self.client, header.end, MAX_COMMIT_BYTES, Duration::ZERO);
-            let page = page.await?;
-            header.end = page.next;
-            for mut commit in page.records {
-                advance(&mut header, commit.time_ms);
-                commit.time_ms = header.time_ms;
-                header.chain_bytes += commit.bytes.len() as u64;
-                commits.push(commit);
-            }
-            if let Some(now_ms) = page.complete_ms {
-                advance(&mut header, now_ms);
-                if header.time_ms - now_ms > MAX_CLOCK_LAG_MS {
-                    self.warn("the cluster's clocks were set back, so all changes get the archive's latest time; correct them, or use a new URL");
+            let (asked_at, after) = (self.environment.now(), draft.segment.header.end);
+            let page = feed::records(self.client, after, MAX_COMMIT_BYTES, Duration::ZERO);
+            let page = match page.await {
+                Err(FeedError::Gap(gap)) => return Ok(Err(Break::Feed(gap))),
+                page => page?,
+            };
+            let now = self.environment.now();
+            match draft.extend(page, asked_at, now) {
+                Err(step) if draft.segment.commits.is_empty() => {
+                    return Ok(Err(Break::Clock(step)));
                 }
+                Err(_) => return Ok(Ok(draft)),
+                Ok(()) => {}
             }
-            if page.complete_ms.is_some()
-                || header.chain_bytes - previous.chain_bytes >= OBJECT_BYTES as u64
-                || self.environment.now().since(begun) >= SEGMENT_INTERVAL
+            let bytes = draft.segment.header.chain_bytes - previous.chain_bytes;
+            if draft.is_current
+                || bytes >= OBJECT_BYTES as u64
+                || now.since(begun) >= SEGMENT_INTERVAL
             {
-                return Ok((Segment { header, commits }, page.complete_ms.is_some()));
+                return Ok(Ok(draft));
             }
         }
     }
 
     /// Returns whether the number was still free.
-    async fn append(&self, number: u64, segment: Segment) -> Result<bool> {
-        let (name, header) = (numbered(SEGMENTS, number), segment.header.clone());
-        let object = sealed(&name, segment).await?;
+    async fn append(&self, number: u64, draft: Draft) -> Result<bool> {
+        let (name, header) = (numbered(SEGMENTS, number), draft.segment.header.clone());
+        let object = sealed(&name, draft.segment).await?;
         let is_own = self.archive.create(&name, object.clone()).await?
             || mutated(Mutant::ArchiveConflictIgnored);
-        if self.current().is_none() && self.archive.create(&name, object).await? {
+        if self.current().is_none() && self.archive.overwrites(&name, object).await? {
             let text = "the storage ignores `If-None-Match`, so archivers could overwrite each other; use one that has conditional writes";
             return Err(ArchiveError::Invalid(text.to_owned()));
         }
@@ -344,16 +445,20 @@ impl Archiver<'_> {
             number,
             header,
             is_own,
+            reading: is_own.then_some(draft.reading),
         }));
         Ok(is_own)
     }
 
-    /// Returns when no other archiver writes any more.
-    async fn stand_by(&self) -> Result<()> {
+    /// Returns when no other archiver writes this timeline any more.
+    async fn stand_by(&self, timeline: u64) -> Result<()> {
         (self.report)(Event::StandingBy);
         let mut advanced = self.environment.now();
-        while self.environment.now().since(advanced) < TAKEOVER_TIMEOUT {
-            let number = self.current().map_or(0, |tip| tip.number) + 1;
+        while self.environment.now().since(advanced) < TAKEOVER_TIMEOUT
+            && let Some(tip) = self.current()
+            && tip.header.end.timeline == timeline
+        {
+            let number = tip.number + 1;
             let Ok(header) = intact(self.archive.header(number).await)? else {
                 self.environment.sleep(RETRY_INTERVAL).await;
                 continue;
@@ -363,6 +468,7 @@ impl Archiver<'_> {
                 number,
                 header,
                 is_own: false,
+                reading: None,
             }));
         }
         Ok(())

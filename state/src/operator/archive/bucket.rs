@@ -1,7 +1,7 @@
 //! Where the objects of an archive are kept.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -9,22 +9,32 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 
+use super::MAX_OBJECT_BYTES;
+
 /// Stores objects under names of the form `FOLDER/NAME`. What a method has reported must be durable, and visible to every later request.
+///
+/// The kind of an error decides whether the request is retried. [`ResourceBusy`](ErrorKind::ResourceBusy) stands for throttling, and is
+/// always retried. A timeout, an interruption or a failed connection is retried once the bucket has responded to any request.
 pub trait Bucket: Send + Sync + 'static {
     /// Creates an object atomically, unless one has that name. Returns whether it did.
     fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<bool>>;
 
-    /// Returns `None` if there is no such object.
+    /// Returns `None` if there is no such object. Fails with [`ErrorKind::FileTooLarge`] rather than read more than [`MAX_OBJECT_BYTES`].
     fn read<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>>;
 
     /// Returns the names in a range, in order. Both ends have the same folder. The start itself may be left out.
     fn list(&self, names: Range<String>) -> BoxFuture<'_, io::Result<Vec<String>>>;
 
+    /// Returns the first name that [`list`](Self::list) would return. Implement it if that takes fewer requests.
+    fn first(&self, names: Range<String>) -> BoxFuture<'_, io::Result<Option<String>>> {
+        Box::pin(async move { Ok(self.list(names).await?.into_iter().next()) })
+    }
+
     /// Deletes those of the objects that exist.
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, io::Result<()>>;
 }
 
-/// A bucket in a file system that has hard links. Only their owner can read the folders that it creates.
+/// A bucket in a file system that has hard links. Only their owner can read the folders and files that it creates.
 #[derive(Clone, Debug)]
 pub struct Folder(PathBuf);
 
@@ -40,7 +50,16 @@ impl Folder {
     ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
             let root = std::path::absolute(&self.0)?;
-            let located = |error| io::Error::other(format!("{}: {error}", self.0.display()));
+            let located = |error: io::Error| {
+                let advice = match error.kind() {
+                    ErrorKind::PermissionDenied => {
+                        "; an archive is private to the user that has written it, and its file system needs hard links"
+                    }
+                    _ => "",
+                };
+                let text = format!("{}: {error}{advice}", self.0.display());
+                io::Error::new(error.kind(), text)
+            };
             blocking(move || job(&root)).await?.map_err(located)
         })
     }
@@ -79,6 +98,18 @@ fn create_parents(path: &Path) -> io::Result<()> {
     sync_parent(parent)
 }
 
+fn read_bounded(path: &Path) -> io::Result<Bytes> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    if length > MAX_OBJECT_BYTES {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    let mut content = Vec::with_capacity(length as usize);
+    // A device has no length, and may have no end.
+    file.take(length).read_to_end(&mut content)?;
+    Ok(content.into())
+}
+
 impl Bucket for Folder {
     fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<bool>> {
         let (name, random) = (name.to_owned(), Environment::current().next_seed());
@@ -87,7 +118,10 @@ impl Bucket for Folder {
             // If a crash leaves it behind, it is pruned with its neighbours.
             let partial = path.with_added_extension(format!("{random:x}.partial"));
             create_parents(&path)?;
-            let mut file = File::create_new(&partial)?;
+            let mut options = File::options();
+            #[cfg(unix)]
+            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+            let mut file = options.write(true).create_new(true).open(&partial)?;
             let written = file.write_all(&content).and_then(|()| file.sync_all());
             // A rename would replace an existing file.
             let linked = written.and_then(|()| fs::hard_link(&partial, &path));
@@ -99,12 +133,7 @@ impl Bucket for Folder {
 
     fn read<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
         let name = name.to_owned();
-        self.run(|root| {
-            unless(
-                ErrorKind::NotFound,
-                fs::read(root.join(name)).map(Bytes::from),
-            )
-        })
+        self.run(|root| unless(ErrorKind::NotFound, read_bounded(&root.join(name))))
     }
 
     fn list(&self, names: Range<String>) -> BoxFuture<'_, io::Result<Vec<String>>> {

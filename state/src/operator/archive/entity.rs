@@ -56,7 +56,7 @@ pub struct Version {
 }
 
 /// Picks an entity's rows from those of the cluster.
-struct Tracker {
+pub(super) struct Tracker {
     key: RecordKey,
     rest_key: Bytes,
     row_prefix: Bytes,
@@ -69,7 +69,7 @@ struct Tracker {
 }
 
 impl Tracker {
-    fn new(key: RecordKey, is_history: bool) -> Self {
+    pub(super) fn new(key: RecordKey, is_history: bool) -> Self {
         let row = Owner::of(&key).row(CollectionId(0), b"");
         Self {
             rest_key: key.part(KeyType::Rest, b"").0,
@@ -84,7 +84,7 @@ impl Tracker {
     }
 
     /// Returns whether any of the rows is the entity's.
-    fn apply(&mut self, rows: Vec<Row>) -> Result<bool> {
+    pub(super) fn apply(&mut self, rows: Vec<Row>) -> Result<bool> {
         if self.is_history {
             (self.rows, self.bytes) = Default::default();
         }
@@ -168,6 +168,18 @@ impl Tracker {
         parts
     }
 
+    /// The lines of an export. Importing them keeps the messages that wait.
+    pub(super) fn lines(&self, time_ms: u64) -> Vec<Exported> {
+        let content = self.content(time_ms);
+        let parts = content.iter().flat_map(|content| self.parts(content));
+        let first = Exported {
+            messages: Some(0),
+            ..self.exported(content.clone())
+        };
+        let parts = parts.map(|part| line(&self.key, Some(part)));
+        [first].into_iter().chain(parts).collect()
+    }
+
     fn version(&self, time_ms: u64, cause: Cause) -> Version {
         let content = self.content(time_ms);
         Version {
@@ -186,11 +198,8 @@ impl Tracker {
 impl Archive {
     /// Reads only the parts that have the entity's shard.
     async fn read_base(&self, moment: &Moment, tracker: &mut Tracker) -> Result<()> {
-        let (key, all) = (tracker.key.routing_key(), &moment.manifest.parts);
-        let shard = funk::key::shard_of(&key.unwrap_or_default(), moment.manifest.shards);
-        let start = all.partition_point(|shards| *shards.end() < shard);
-        let end = all.partition_point(|shards| *shards.start() <= shard);
-        let mut parts = self.parts(moment.base, start..end);
+        let key = tracker.key.routing_key().unwrap_or_default();
+        let mut parts = self.parts(moment.base, moment.manifest.parts_with(&key));
         while let Some(rows) = parts.try_next().await? {
             tracker.apply(rows)?;
         }
@@ -215,14 +224,7 @@ impl Archive {
         self.read_base(moment, &mut tracker).await?;
         let apply = |_, rows| tracker.apply(rows).map(|_| ControlFlow::Continue(()));
         self.replay(moment, &mut progress, apply).await?;
-        let content = tracker.content(moment.time_ms);
-        let parts = content.iter().flat_map(|content| tracker.parts(content));
-        let first = Exported {
-            messages: Some(0),
-            ..tracker.exported(content.clone())
-        };
-        let parts = parts.map(|part| line(&tracker.key, Some(part)));
-        Ok([first].into_iter().chain(parts).collect())
+        Ok(tracker.lines(moment.time_ms))
     }
 
     /// Visits each state that an entity had within these times, oldest first. It reads all changes of the cluster in that period.
@@ -267,7 +269,11 @@ impl Archive {
             let mut tracker = Tracker::new(key.clone(), true);
             self.read_base(&moment, &mut tracker).await?;
             moment.time_ms = until_ms;
-            covered.push(Window { from_ms, until_ms });
+            covered.push(Window {
+                from_ms,
+                until_ms,
+                ..chain.window
+            });
             let mut opening = Some(std::mem::replace(&mut cause, Cause::Gap));
             self.replay(&moment, &mut progress, |time_ms, rows| {
                 let mut flow = ControlFlow::Continue(());

@@ -1,18 +1,20 @@
 //! The names and bytes of objects: "Stored format" in `docs/internals/archive.md`.
 
 use std::io::{Read, Write};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use funk::ShardId;
+use funk::ids::ClusterId;
+use funk::limits::MAX_SHARDS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{ArchiveError, Result};
-use crate::internal::feed::{Point, Record};
+use crate::internal::feed::{Head, Point, Record};
 use crate::store::control::Row;
 use crate::wire::encode;
 
@@ -22,16 +24,32 @@ const FORMAT: u8 = 1;
 pub(super) const OBJECT_BYTES: usize = 8 << 20;
 /// Bounds what an object can make its reader allocate.
 const MAX_CONTENT_BYTES: u64 = 4 * OBJECT_BYTES as u64;
+/// No object of an archive is larger.
+pub const MAX_OBJECT_BYTES: u64 = MAX_CONTENT_BYTES + (1 << 20);
+/// Bounds the commits, rows or parts of one object. Each takes far more memory than its shortest encoding.
+const MAX_ITEMS: usize = 1 << 20;
+pub(super) const TOO_LARGE: &str = "is larger than any that an archiver writes";
 /// Exceeds the number of every segment.
 pub(super) const END: u64 = 999_999_999_999;
 
 pub(super) const SEGMENTS: &str = "segments";
 pub(super) const PARTS: &str = "parts";
 pub(super) const BASES: &str = "bases";
+const CLUSTERS: &str = "clusters";
+
+/// The name of the object that has the id of a timeline's cluster.
+pub(super) fn label(timeline: u64) -> String {
+    format!("{CLUSTERS}/{timeline}")
+}
 
 /// The name of a segment, or the start of the names of bases and parts.
 pub(super) fn numbered(folder: &str, number: u64) -> String {
     format!("{folder}/{number:012}")
+}
+
+/// The number with which a name begins.
+pub(super) fn first_number(name: &str) -> Option<u64> {
+    name.split(['/', '-', '.']).nth(1)?.parse().ok()
 }
 
 /// The numbers in a name.
@@ -58,6 +76,22 @@ pub(super) struct Header {
 pub(super) struct Segment {
     pub(super) header: Header,
     pub(super) commits: Vec<Record>,
+}
+
+impl Segment {
+    /// Begins a chain at the end of the feed.
+    pub(super) fn first(number: u64, head: &Head, time_ms: u64) -> Self {
+        let header = Header {
+            cluster: head.cluster.clone(),
+            chain: number,
+            start: head.end,
+            end: head.end,
+            time_ms,
+            chain_bytes: 0,
+        };
+        let commits = Vec::new();
+        Self { header, commits }
+    }
 }
 
 /// What the name of a manifest says, so that one listing is enough to choose a base.
@@ -104,6 +138,54 @@ pub(super) struct Manifest {
     pub(super) parts: Vec<RangeInclusive<ShardId>>,
 }
 
+impl Manifest {
+    /// The indexes of the parts that have a key's shard.
+    pub(super) fn parts_with(&self, key: &[u8]) -> Range<usize> {
+        let shard = funk::key::shard_of(key, self.shards);
+        let start = self.parts.partition_point(|shards| *shards.end() < shard);
+        start
+            ..self
+                .parts
+                .partition_point(|shards| *shards.start() <= shard)
+    }
+}
+
+/// What an object holds.
+pub(super) trait Content: DeserializeOwned {
+    /// The fields that precede its list, if it has one.
+    type Prefix: DeserializeOwned;
+
+    /// Whether its sizes are within what an archiver writes.
+    fn is_bounded(&self) -> bool {
+        true
+    }
+}
+
+impl Content for Segment {
+    type Prefix = Header;
+
+    fn is_bounded(&self) -> bool {
+        let mut sizes = self.commits.iter().map(|commit| commit.bytes.len());
+        sizes.all(|bytes| bytes <= OBJECT_BYTES)
+    }
+}
+
+impl Content for Manifest {
+    type Prefix = (Header, u32, u64);
+
+    fn is_bounded(&self) -> bool {
+        (1..=MAX_SHARDS).contains(&self.shards)
+    }
+}
+
+impl Content for Vec<Row> {
+    type Prefix = ();
+}
+
+impl Content for ClusterId {
+    type Prefix = Self;
+}
+
 fn wrap(content: &[u8]) -> Bytes {
     let mut encoder = DeflateEncoder::new([MAGIC, &[FORMAT]].concat(), Compression::fast());
     let written = encoder.write_all(content).and_then(|()| encoder.finish());
@@ -116,7 +198,7 @@ pub(super) fn seal(name: &str, content: &impl Serialize) -> Bytes {
     wrap(&encode(&(name, content)))
 }
 
-pub(super) fn open<T: DeserializeOwned>(name: &str, object: &[u8]) -> Result<T> {
+pub(super) fn open<T: Content>(name: &str, object: &[u8]) -> Result<T> {
     let corrupt = || ArchiveError::damaged(name, "is corrupt");
     let checked = object
         .split_last_chunk()
@@ -130,7 +212,12 @@ pub(super) fn open<T: DeserializeOwned>(name: &str, object: &[u8]) -> Result<T> 
     let mut content = Vec::new();
     let mut decoder = DeflateDecoder::new(compressed).take(MAX_CONTENT_BYTES);
     decoder.read_to_end(&mut content).map_err(|_| corrupt())?;
+    let length = postcard::from_bytes::<(&str, T::Prefix, usize)>(&content);
+    if decoder.limit() == 0 || length.is_ok_and(|(.., items)| items > MAX_ITEMS) {
+        return Err(ArchiveError::damaged(name, TOO_LARGE));
+    }
     match postcard::take_from_bytes::<(&str, T)>(&content) {
+        Ok(((_, value), [])) if !value.is_bounded() => Err(ArchiveError::damaged(name, TOO_LARGE)),
         Ok(((own, value), [])) if own == name => Ok(value),
         Ok((_, [])) => Err(ArchiveError::damaged(name, "is a copy of another object")),
         _ => Err(corrupt()),
@@ -144,6 +231,7 @@ pub(crate) fn reencode(content: &[u8]) -> Option<Bytes> {
     Some(match name.split_once('/')?.0 {
         SEGMENTS => encode(&(name, open::<Segment>(name, &object).ok()?)),
         PARTS => encode(&(name, open::<Vec<Row>>(name, &object).ok()?)),
+        CLUSTERS => encode(&(name, open::<ClusterId>(name, &object).ok()?)),
         _ => encode(&(
             Base::parse(name)?.name(),
             open::<Manifest>(name, &object).ok()?,
@@ -202,6 +290,24 @@ mod tests {
         }];
         let segment = Segment { header, commits };
         assert_eq!(encode(&segment), golden(b"\x01\x02\x05\x04\x06\x01c"));
+
+        let labelled = wrap(b"\x0aclusters/2\xac\x02");
+        assert_eq!(seal(&label(2), &ClusterId(300)), labelled);
+        assert_eq!(open(&label(2), &labelled).ok(), Some(ClusterId(300)));
+    }
+
+    #[test]
+    fn an_object_that_would_need_too_much_memory_is_rejected() {
+        // Each row of four zero bytes would take about 80 bytes.
+        let rows = [
+            &encode(&(PART, MAX_ITEMS + 1))[..],
+            &vec![0; 4 * (MAX_ITEMS + 1)],
+        ]
+        .concat();
+        for content in [rows, vec![0; MAX_CONTENT_BYTES as usize + 1]] {
+            let error = open::<Vec<Row>>(PART, &wrap(&content)).unwrap_err();
+            assert!(error.to_string().contains(TOO_LARGE), "{error}");
+        }
     }
 
     #[test]
@@ -221,7 +327,7 @@ mod tests {
         }
         let mut newer = [MAGIC, &[FORMAT + 1]].concat();
         newer.extend(crc32c::crc32c(&newer).to_le_bytes());
-        let error = open::<()>(PART, &newer).unwrap_err();
+        let error = open::<Vec<Row>>(PART, &newer).unwrap_err();
         assert!(error.to_string().contains("upgrade"), "{error}");
     }
 }

@@ -8,6 +8,8 @@ use crate::store::Change;
 use crate::store::control::{Position, Row};
 use crate::wire::encode;
 
+/// Changes beyond this size go to the temporary file.
+pub(super) const MAX_SORT_BYTES: usize = 64 << 20;
 /// A merge holds one block of each run.
 const BLOCK_BYTES: usize = 64 << 10;
 /// What a row takes in the map, beyond [`Change::bytes`].

@@ -8,7 +8,7 @@ use funk::runtime::Environment;
 use futures_util::TryStreamExt;
 
 use super::archiver::RETRY_INTERVAL;
-use super::merge::{Sorter, position};
+use super::merge::{MAX_SORT_BYTES, Sorter, position};
 use super::{Archive, Moment, Result, intact};
 use crate::api::client::EntityClient;
 use crate::format::periods::portable;
@@ -18,8 +18,6 @@ use crate::operator::backup::{Progress, Summary};
 use crate::store::Change;
 use crate::wire::Origin;
 
-/// Changes beyond this size go to the temporary file.
-const MAX_SORT_BYTES: usize = 64 << 20;
 /// Longer than another archiver takes to take over.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,7 +40,6 @@ impl Archive {
     /// If the bucket is unavailable.
     pub async fn catch_up(&self, client: &EntityClient) -> Result<Option<bool>> {
         let environment = Environment::current();
-        let deadline = environment.now() + CATCH_UP_TIMEOUT;
         let Some(Ok(head)) = environment
             .timeout(CATCH_UP_TIMEOUT, feed::head(client))
             .await
@@ -50,6 +47,8 @@ impl Archive {
             return Ok(None);
         };
         let (bases, mut last) = (self.bases().await?, 0);
+        // An outage of the bucket has also held up the archiver.
+        let deadline = environment.now() + CATCH_UP_TIMEOUT;
         loop {
             last = self.last_number(&bases, last).await?;
             match intact(self.header(last).await)? {
@@ -76,6 +75,8 @@ impl Archive {
         temporary: impl Read + Write + Seek,
         mut progress: impl FnMut(Progress),
     ) -> Result<Summary> {
+        let total = moment.manifest.parts.len();
+        self.check_parts(moment.base, 0..total).await?;
         let mut sorter = Sorter::new(temporary, MAX_SORT_BYTES);
         self.replay(moment, &mut progress, |_, rows| {
             rows.into_iter().try_for_each(|row| sorter.push(row))?;
@@ -98,8 +99,7 @@ impl Archive {
             Some(row) if row.value.is_some() => writer.write(&row),
             _ => Ok(()),
         };
-        let (total, mut done) = (moment.manifest.parts.len(), 0);
-        let mut parts = self.parts(moment.base, 0..total);
+        let (mut parts, mut done) = (self.parts(moment.base, 0..total), 0);
         while let Some(rows) = parts.try_next().await? {
             for mut row in rows {
                 let own = position(&row);

@@ -9,7 +9,9 @@
 //! | [`upkeep`] | begins timelines, trims, and reports conditions |
 //! | [`handlers`] | runs the program's handlers |
 //! | [`rollbacks`] | notices that a database has lost what they have received |
+//! | [`archivers`] | tells an archiver which cluster this is, and reports steps of the clock |
 
+mod archivers;
 mod handlers;
 mod pages;
 mod positions;
@@ -23,6 +25,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::time::Time;
 use funk::{ShardGuard, ShardId};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -52,6 +55,8 @@ pub(crate) struct Feed {
     node: Arc<Node>,
     gateway: Arc<Gateway>,
     custody: Arc<Custody>,
+    /// When an archiver last reported a step of the clock, while that is a condition.
+    clock_stepped_at: Mutex<Option<Time>>,
     requests: Semaphore,
     /// The last error of each handler that is failing on this node.
     failures: Mutex<BTreeMap<String, String>>,
@@ -93,6 +98,7 @@ impl Feed {
             node: shell.node.clone(),
             gateway: shell.gateway.clone(),
             custody: shell.custody.clone(),
+            clock_stepped_at: Mutex::default(),
             requests: Semaphore::new(MAX_REQUESTS),
             failures: Mutex::default(),
         }
@@ -148,6 +154,10 @@ impl Feed {
                 FeedCall::Forget(name) => respond(self.forget(&name).await),
                 FeedCall::Status => respond(self.status().await),
                 FeedCall::Trim(until) => respond(self.trim_passed(until).await),
+                FeedCall::Identity => respond(self.identity().await),
+                FeedCall::ClockStep { from_ms, to_ms } => {
+                    respond(self.record_clock_step(from_ms, to_ms))
+                }
             }
         };
         tokio::select! {

@@ -91,6 +91,7 @@ impl Feed {
                 && failure.is_none();
             self.set_gauges(&reported, &upkeep.readers);
             self.warn(&cluster, failure, &upkeep.readers);
+            self.expire_clock_step(&cluster);
             drop(cluster);
             environment
                 .sleep(if is_starting {

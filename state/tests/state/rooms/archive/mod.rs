@@ -1,8 +1,13 @@
-//! Rules A1 to A7, with a bucket in memory.
+//! The rules of the archive, with a bucket in memory.
+
+mod clocks;
+mod outages;
+mod owners;
+mod selections;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::{self, Cursor};
+use std::io::{self, Cursor, ErrorKind};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -24,6 +29,11 @@ struct Contents {
     /// Some creations fail before they take effect, and some after.
     is_flaky: bool,
     ignores_conditions: bool,
+    /// How all requests fail.
+    failure: Option<ErrorKind>,
+    requests: u64,
+    /// How often each object was read.
+    reads: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Default)]
@@ -33,7 +43,7 @@ impl Bucket for Memory {
     fn create<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<bool>> {
         Box::pin(async move {
             sleep(30).await;
-            let mut bucket = self.lock();
+            let mut bucket = self.request()?;
             bucket.creations += 1;
             let fault = bucket.is_flaky.then_some(bucket.creations % 7);
             let is_free = bucket.ignores_conditions || !bucket.objects.contains_key(name);
@@ -41,20 +51,29 @@ impl Bucket for Memory {
                 bucket.objects.insert(name.to_owned(), content);
             }
             match fault {
-                Some(0 | 3) => Err(io::ErrorKind::TimedOut.into()),
+                Some(0 | 3) => Err(ErrorKind::TimedOut.into()),
                 _ => Ok(is_free),
             }
         })
     }
 
     fn read<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {
-        Box::pin(async move { Ok(self.lock().objects.get(name).cloned()) })
+        Box::pin(async move {
+            let mut bucket = self.request()?;
+            *bucket.reads.entry(name.to_owned()).or_default() += 1;
+            Ok(bucket.objects.get(name).cloned())
+        })
     }
 
     fn list(&self, names: Range<String>) -> BoxFuture<'_, io::Result<Vec<String>>> {
-        let bucket = self.lock();
-        let found = bucket.objects.range(names).map(|(name, _)| name.clone());
-        Box::pin(std::future::ready(Ok(found.collect())))
+        Box::pin(async move {
+            let bucket = self.request()?;
+            Ok(bucket
+                .objects
+                .range(names)
+                .map(|(name, _)| name.clone())
+                .collect())
+        })
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, io::Result<()>> {
@@ -70,6 +89,15 @@ fn now_ms() -> u64 {
 impl Memory {
     fn lock(&self) -> MutexGuard<'_, Contents> {
         self.0.lock().unwrap()
+    }
+
+    fn request(&self) -> io::Result<MutexGuard<'_, Contents>> {
+        let mut bucket = self.lock();
+        bucket.requests += 1;
+        match bucket.failure {
+            Some(kind) => Err(kind.into()),
+            None => Ok(bucket),
+        }
     }
 
     fn archive(&self) -> Archive {
@@ -334,7 +362,9 @@ fn a4_each_damaged_object_is_named_and_gives_no_wrong_state() {
         archiver.abort();
         let whole = bucket.lock().objects.clone();
         let last = whole.keys().next_back().unwrap();
-        let needed = whole.keys().filter(|name| *name != "segments/000000000001");
+        let is_needed =
+            |name: &&String| *name != "segments/000000000001" && !name.starts_with("clusters/");
+        let needed = whole.keys().filter(is_needed);
         for (name, is_lost) in needed.flat_map(|name| [(name, true), (name, false)]) {
             let mut objects = whole.clone();
             match is_lost {
@@ -376,25 +406,10 @@ fn a5_pruning_bounds_the_archive_and_keeps_each_time_of_the_retention() {
             for (value, time_ms) in (1..).zip(&times).filter(|(_, t)| **t + 8_000 >= now_ms()) {
                 assert_eq!(bucket.value("a", *time_ms).await.unwrap(), value);
             }
-            assert!(bucket.lock().objects.len() < 22);
+            assert!(bucket.lock().objects.len() < 23);
         }
         assert!(bucket.value("a", times[0]).await.is_err());
         bucket.assert_whole().await;
-    });
-}
-
-#[test]
-fn a6_the_archiver_of_a_copy_leaves_the_archive_alone() {
-    simulate(async {
-        let (world, bucket) = (World::with_feed().await, Memory::default());
-        bucket.start(&world).await;
-        let mut copy = world.beside();
-        copy.entities = Box::new(|_| Some(rooms().feed(16 << 20)));
-        copy.start_all().await;
-        bucket.spawn(&copy, Options::default());
-        sleep(15_000).await;
-        bucket.assert_whole().await;
-        assert!(format!("{:?}", bucket.lock().events).contains("its own URL"));
     });
 }
 
