@@ -7,8 +7,17 @@
 #
 # The nodes report the condition `feed-lag` if no archiver keeps up. These pods also have all that a restore needs:
 #
-#   kubectl exec deploy/shop-archive -- funk state restore --archive s3://BUCKET/shop --at '10 minutes ago' \
+#   kubectl exec deploy/shop-archive -- funk state restore --archive s3://BUCKET/shop --at '10 minutes ago' --dry-run \
 #     --connect shop-nodes:7401 --tls /certificates --client archive
+#
+# The archive belongs to one cluster, and the archivers of any other exit. So give a copy its own URL.
+#
+# After a total loss, start the proxies with FUNK_AWAIT_RESTORE=true. Restore from a copy of this pod, because the archivers may be restarting:
+#
+#   kubectl debug POD -it --copy-to=shop-restore --container=archiver -- funk state restore --archive s3://BUCKET/shop --take-over \
+#     --connect shop-nodes:7401 --tls /certificates --client archive
+#
+# Add --replace if the proxies have come back empty and have served. The archivers then continue by themselves.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

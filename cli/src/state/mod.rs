@@ -298,7 +298,7 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Load a backup, or any time of an archive, into the store that the nodes were started with; or put back one entity
+    /// Load a backup, or any time of an archive, into the store that the nodes were started with; or put back some entities
     Restore(archive::restore::RestoreArgs),
     /// Copy every change to S3 or a folder until it is stopped, so that any time can be restored; the nodes need --feed
     Archive(archive::ArchiveArgs),

@@ -7,10 +7,9 @@ use funk_state::archive::{Archive, Cause, Version, format_time};
 use serde::Serialize;
 use serde_json::json;
 
-use super::location::Location;
 use super::restore::find;
-use super::show_progress;
 use super::times::{self, At};
+use super::{location, show_progress};
 use crate::failure::Failure;
 use crate::output::{self, errln};
 use crate::state::connection::Connection;
@@ -23,8 +22,8 @@ pub(in crate::state) struct HistoryArgs {
     /// Its key
     key: String,
     /// The archive, as `funk state archive` was given it
-    #[arg(long, value_name = "URL", value_parser = Location::parse)]
-    archive: Location,
+    #[arg(long, value_name = "URL")]
+    archive: String,
     /// Begin at this time, such as '2 hours ago' (default: read the whole archive)
     #[arg(long, value_name = "TIME", value_parser = times::time_ms)]
     since: Option<u64>,
@@ -34,6 +33,9 @@ pub(in crate::state) struct HistoryArgs {
     /// Print the entity with all its rows at this time instead, as lines for `funk state import`
     #[arg(long, value_name = "TIME", value_parser = times::at, conflicts_with_all = ["since", "until"])]
     at: Option<At>,
+    /// The window that --at refers to, as `funk state archive --list` numbers them; for a time that the clock has shown twice
+    #[arg(long, value_name = "NUMBER", requires = "at")]
+    window: Option<u64>,
     /// Print each state as a line of JSON
     #[arg(long)]
     json: bool,
@@ -73,7 +75,7 @@ fn describe(version: &Version) -> String {
 
 impl HistoryArgs {
     pub(in crate::state) async fn run(&self) -> Result<u8, Failure> {
-        let (archive, Self { kind, key, .. }) = (self.archive.open()?, self);
+        let (archive, Self { kind, key, .. }) = (location::open(&self.archive)?, self);
         if let Some(at) = self.at {
             return self.print_at(&archive, at).await;
         }
@@ -112,7 +114,7 @@ impl HistoryArgs {
     }
 
     async fn print_at(&self, archive: &Archive, at: At) -> Result<u8, Failure> {
-        let (moment, Self { kind, key, .. }) = (find(archive, at).await?, self);
+        let (moment, Self { kind, key, .. }) = (find(archive, at, self.window).await?, self);
         let lines = archive.entity(&moment, kind, key.as_bytes(), show_progress());
         let lines = lines.await.map_err(Failure::error)?;
         match lines[0].is_empty() {

@@ -6,16 +6,25 @@ use funk_state::archive::{Archive, Folder};
 use percent_encoding::percent_decode_str;
 
 use crate::failure::Failure;
+use crate::output::errln;
 
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Location {
+enum Location {
     Folder(PathBuf),
     /// A bucket and a prefix.
     S3(String, String),
 }
 
+/// The argument parser must not check the URL, because its errors would repeat a password.
+pub(super) fn open(url: &str) -> Result<Archive, Failure> {
+    let archive = Location::parse(url)
+        .map_err(Failure::bad_arguments)?
+        .open()?;
+    Ok(archive.on_wait(|text| errln!("funk state: {text}")))
+}
+
 impl Location {
-    pub(super) fn parse(url: &str) -> Result<Self, String> {
+    fn parse(url: &str) -> Result<Self, String> {
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let is_bucket = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -26,11 +35,11 @@ impl Location {
             ("s3", ..) if !host.is_empty() && host.chars().all(is_bucket) && !path.contains('?') => {
                 Ok(Self::S3(host.to_owned(), path.to_owned()))
             }
-            _ => Err("write s3://BUCKET/PREFIX or file:///ABSOLUTE/PATH; keys and the endpoint go into the variables AWS_*".to_owned()),
+            _ => Err("the archive's URL is invalid: write s3://BUCKET/PREFIX or file:///ABSOLUTE/PATH; keys and the endpoint go into the variables AWS_*".to_owned()),
         }
     }
 
-    pub(super) fn open(&self) -> Result<Archive, Failure> {
+    fn open(&self) -> Result<Archive, Failure> {
         match self {
             Self::Folder(path) => Ok(Archive::new(Folder::new(path))),
             #[cfg(feature = "s3")]

@@ -2,10 +2,13 @@
 
 pub(super) mod history;
 mod location;
+mod owner;
+mod put_back;
 pub(super) mod restore;
 #[cfg(feature = "s3")]
 mod s3;
 mod times;
+mod undo;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,12 +18,11 @@ use funk::Signals;
 use funk_state::EntityClient;
 use funk_state::archive::{Archive, Event, Options, Window, format_time};
 use funk_state::backup::Progress;
-use indicatif::HumanBytes;
+use indicatif::{HumanBytes, ProgressFinish};
 
 use super::connection::Connection;
 use crate::failure::Failure;
 use crate::output::{self, errln};
-use location::Location;
 
 /// An outage fails several attempts a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,10 +32,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Args, Debug)]
 pub(super) struct ArchiveArgs {
     /// A URL with the scheme s3 or file. S3 takes its keys, region and endpoint from the variables AWS_*
-    #[arg(value_name = "URL", value_parser = Location::parse)]
-    archive: Location,
+    #[arg(value_name = "URL")]
+    archive: String,
     /// How long each time can be restored, such as 30d or 12h; what is older is deleted (default: for ever)
-    #[arg(long, value_name = "DURATION", value_parser = times::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = times::retention)]
     keep: Option<Duration>,
     /// Longest time between two copies of all entities (default: 1d, or --keep if that is shorter)
     #[arg(long, value_name = "DURATION", value_parser = times::duration)]
@@ -47,6 +49,9 @@ pub(super) struct ArchiveArgs {
     /// Only read all objects, and name those that are missing or corrupt; needs no cluster
     #[arg(long, conflicts_with_all = ["keep", "base_every"])]
     verify: bool,
+    /// Only pass the archive from another cluster to this one, as that is now. `funk state restore --take-over` restores it first
+    #[arg(long, conflicts_with_all = ["list", "verify", "keep", "base_every"])]
+    take_over: bool,
     /// Print lines of JSON
     #[arg(long)]
     json: bool,
@@ -56,17 +61,23 @@ pub(super) struct ArchiveArgs {
 
 impl ArchiveArgs {
     pub(super) async fn run(&self) -> Result<u8, Failure> {
-        let archive = self.archive.open()?;
+        let archive = location::open(&self.archive)?;
         if self.verify {
             return verify(&archive, self.json).await;
         }
         if self.list {
-            let windows = archive.windows().await.map_err(Failure::error)?;
-            crate::write_out(windows.iter().map(|window| match self.json {
-                true => output::json(window),
-                false => window.to_string(),
-            }))?;
-            return check_not_empty(&windows);
+            return list(&archive, self.json).await;
+        }
+        if self.take_over {
+            let take_over = async |entities: &EntityClient, _| {
+                owner::check_abandoned(&archive, entities).await?;
+                owner::take_over(&archive, entities).await?;
+                crate::write_out(
+                    self.json
+                        .then(|| output::json(&serde_json::json!({"event": "taken_over"}))),
+                )
+            };
+            return self.connection.run(take_over).await;
         }
         let follow = async |entities: &EntityClient, _| self.follow(&archive, entities).await;
         self.connection.run(follow).await
@@ -114,22 +125,47 @@ fn describe(event: &Event, json: bool) -> String {
             format_time(*time_ms)
         ),
         Event::Warning { reason } => format!("warning: {reason}"),
+        Event::Retention { keep_ms: None } => "keeping every time for ever".to_owned(),
+        Event::Retention { keep_ms: Some(ms) } => format!(
+            "keeping every time for {}; what is older is deleted",
+            times::spelled_out(*ms)
+        ),
         _ => output::json(event),
     };
     format!("{} {text}", format_time(times::now_ms()))
 }
 
-/// A restore often runs as a job, whose log shows no progress bar.
-fn show_progress() -> impl FnMut(Progress) {
-    let bar = super::progress(None, "{spinner} {msg}");
-    let (mut show, mut logged) = (super::backup::show(bar.clone()), Instant::now());
-    move |progress| {
-        show(progress);
+/// Shows how many things are done. A restore often runs as a job, whose log shows no progress bar.
+fn show_count() -> impl FnMut(&str, u64, Option<u64>) {
+    let bar = super::progress(None, "{spinner} {msg}").with_finish(ProgressFinish::AndClear);
+    let mut logged = Instant::now();
+    move |things, done, total| {
+        bar.set_message(match total {
+            Some(total) => format!("{done} of {total} {things}"),
+            None => format!("{done} {things}"),
+        });
         if bar.is_hidden() && logged.elapsed() >= PROGRESS_INTERVAL {
             logged = Instant::now();
             errln!("{}", bar.message());
         }
     }
+}
+
+fn show_progress() -> impl FnMut(Progress) {
+    let mut show = show_count();
+    move |progress| show(progress.phase, progress.done, progress.total)
+}
+
+async fn list(archive: &Archive, json: bool) -> Result<u8, Failure> {
+    let overview = archive.overview().await.map_err(Failure::error)?;
+    crate::write_out(overview.windows.iter().map(|window| match json {
+        true => output::json(window),
+        false => format!("{window} (window {})", window.number),
+    }))?;
+    if let Some(damage) = &overview.damage {
+        errln!("funk state: warning: the latest time cannot be restored: {damage}");
+    }
+    check_not_empty(&overview.windows)
 }
 
 fn check_not_empty(windows: &[Window]) -> Result<u8, Failure> {
@@ -158,8 +194,13 @@ async fn verify(archive: &Archive, json: bool) -> Result<u8, Failure> {
         false => lines,
     })?;
     let until_ms = report.windows.last().map_or(0, |last| last.until_ms);
-    match report.damaged.len() {
-        0 if until_ms < report.end_ms => Err(Failure::error(format!(
+    match report
+        .damaged
+        .iter()
+        .map(|own| 1 + own.following)
+        .sum::<u64>()
+    {
+        0 if until_ms != report.end_ms => Err(Failure::error(format!(
             "the newest changes, up to {}, have no base; an archiver takes one while it runs",
             format_time(report.end_ms)
         ))),

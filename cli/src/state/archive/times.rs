@@ -43,6 +43,38 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     positive.ok_or_else(|| advice.to_owned())
 }
 
+/// A duration after which data is deleted. Other backup tools read `1m` as a month.
+pub(super) fn retention(text: &str) -> Result<Duration, String> {
+    let (keep, lower) = (duration(text)?, text.to_ascii_lowercase());
+    let mut units = lower.split(|c: char| !c.is_ascii_alphabetic());
+    // After hours, and in the `PT1M` of ISO 8601, it can only mean minutes.
+    match units.find(|unit| *unit == "m" || unit.starts_with('h') || unit.ends_with('t')) {
+        Some("m") => Err("`m` can mean minutes or months: write `min` for minutes, or days such as 30d for a month".to_owned()),
+        _ => Ok(keep),
+    }
+}
+
+/// In words, and without rounding.
+pub(super) fn spelled_out(mut ms: u64) -> String {
+    let units = [
+        ("day", 86_400_000),
+        ("hour", 3_600_000),
+        ("minute", 60_000),
+        ("second", 1_000),
+        ("millisecond", 1),
+    ];
+    let mut words = Vec::new();
+    for (unit, unit_ms) in units {
+        match ms / unit_ms {
+            0 => {}
+            1 => words.push(format!("1 {unit}")),
+            count => words.push(format!("{count} {unit}s")),
+        }
+        ms %= unit_ms;
+    }
+    words.join(" ")
+}
+
 fn parse(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     let lower = text.to_ascii_lowercase();
     if lower == "now" {
@@ -207,5 +239,25 @@ mod tests {
             assert!(error.contains(reason), "{text}: {error}");
         }
         assert!(duration("30").is_err() && duration("0s").is_err());
+    }
+
+    #[test]
+    fn a_retention_that_could_mean_months_is_rejected() {
+        for text in ["1m", "6 m", "1.5m", "1d 1m", "1m30s"] {
+            assert!(retention(text).unwrap_err().contains("months"), "{text}");
+        }
+        for text in ["1M", "1mo", "P1M", "1y"] {
+            assert!(retention(text).is_err(), "{text}");
+        }
+        for (text, understood) in [
+            ("1min", "1 minute"),
+            ("PT1M", "1 minute"),
+            ("1h30m", "1 hour 30 minutes"),
+            ("2w", "14 days"),
+            ("1500ms", "1 second 500 milliseconds"),
+        ] {
+            let keep_ms = retention(text).unwrap().as_millis() as u64;
+            assert_eq!(spelled_out(keep_ms), understood);
+        }
     }
 }
