@@ -375,7 +375,7 @@ FULL = [
     ),
     full(
         "archive",
-        "restores to random times from MinIO, on each store, through kills of nodes and archivers; the speed of a restore",
+        "restores to random times from MinIO, on each store, through kills, a copy, stepped clocks, 503 and total losses; the speed of a restore",
         """FUNK_FIRST_SEED=$seed .ci/tool programs.archive "$optimised"
         .ci/tool programs.archive_speed "$optimised" --megabytes 100 --changes 36000""",
         load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(PROGRAMS,), tools=("postgresql", "minio"),
