@@ -25,7 +25,11 @@ impl Memory {
                 effect,
                 Effect::Changes | Effect::Appears | Effect::Disappears
             ) {
-                file.extend(lines.iter().map(|line| serde_json::to_string(line).unwrap()));
+                file.extend(
+                    lines
+                        .iter()
+                        .map(|line| serde_json::to_string(line).unwrap()),
+                );
             }
             Ok(())
         };
