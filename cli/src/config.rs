@@ -2,6 +2,7 @@
 
 use clap::Args;
 use funk_config::Config;
+use funk_config::internal::hide_passwords;
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -56,7 +57,9 @@ pub(crate) fn run(arguments: ConfigArgs) -> Result<u8, Failure> {
     let settings = Settings::load(arguments.config, arguments.proxy)?;
     settings.node.verify()?;
     let rows = settings.node.settings().into_iter();
-    let mut rows: Vec<_> = rows.map(|row| (row.name, row.value, row.origin)).collect();
+    let mut rows: Vec<_> = rows
+        .map(|row| (row.name, hide_passwords(&row.value), row.origin))
+        .collect();
     if settings.are_of_a_proxy() {
         settings.verify()?;
         rows.extend(settings.rows());

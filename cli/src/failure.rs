@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 pub(crate) use funk_cluster::internal::failure::*;
+use funk_config::internal::hide_passwords;
 use funk_proxy::StartError;
 
 pub(crate) fn from_proxy(error: StartError) -> Failure {
@@ -19,7 +20,8 @@ pub(crate) fn finish(command: &str, result: Result<u8, Failure>) -> ExitCode {
     match result {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
-            crate::output::errln!("funk {command}: {}", failure.message);
+            // A message may quote an argument or a variable.
+            crate::output::errln!("funk {command}: {}", hide_passwords(&failure.message));
             ExitCode::from(failure.status)
         }
     }

@@ -40,6 +40,7 @@ use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use funk::Cordon;
 use funk::versions::VersionRange;
+use funk_config::internal::hide_passwords;
 
 use failure::{BAD_ARGUMENTS, Failure, finish};
 use output::{errln, write_on, write_out};
@@ -128,11 +129,21 @@ fn parse_command() -> Result<Command, Failure> {
     let is_proxy = words.get(1).is_some_and(|word| word == "proxy");
     match Program::try_parse_from(&words) {
         Ok(Program { command }) if !is_proxy => Ok(command),
-        // The proxy's errors go another way, which hides passwords.
-        Err(error) if !is_proxy || error.kind() == ErrorKind::DisplayHelp => error.exit(),
+        Err(error) if !is_proxy || error.kind() == ErrorKind::DisplayHelp => exit_with(&error),
         _ => proxy::settings::complete(&words[2..])
             .map(|arguments| Command::Proxy(Box::new(arguments))),
     }
+}
+
+/// Prints help, or an error of the command line. Clap's errors quote the argument, which may be a URL with a password.
+fn exit_with(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let hidden = hide_passwords(&text);
+    if !error.use_stderr() || hidden == text {
+        error.exit()
+    }
+    errln!("{hidden}");
+    std::process::exit(error.exit_code())
 }
 
 fn main() -> ExitCode {

@@ -7,6 +7,7 @@ use clap::Args;
 use funk::NodeStatus;
 use funk::status::MemberStatus;
 use funk::{MemberState, NodeId, Orders, Role};
+use funk_http::internal::status::without_passwords;
 use futures_util::future::join_all;
 
 use crate::arguments::{HostPort, host_port};
@@ -61,6 +62,7 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<u8, Failure> {
     let asked = client::status(&client, &addresses).await;
     client.close().await;
     let status = asked.map_err(|error| Failure::error(arguments.client.explain(&error)))?;
+    let status = without_passwords(status);
     let others = match arguments.all || !(arguments.json || arguments.ready) {
         true => others(&arguments.client, &status).await,
         false => Vec::new(),
@@ -107,6 +109,7 @@ async fn others(arguments: &ClientArgs, status: &NodeStatus) -> Vec<Other> {
             Ok((client, _)) => client
                 .status(member.addr)
                 .await
+                .map(without_passwords)
                 .map_err(|error| error.to_string()),
             Err(failure) => Err(failure.message.clone()),
         };

@@ -42,7 +42,8 @@ impl App {
         match self.try_run().await {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => {
-                output::write_stderr(format!("error: {}\n", failure.message).as_bytes());
+                let message = funk_config::internal::hide_passwords(&failure.message);
+                output::write_stderr(format!("error: {message}\n").as_bytes());
                 ExitCode::from(failure.status)
             }
         }

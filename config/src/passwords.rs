@@ -6,8 +6,21 @@ const HIDDEN: &str = "***";
 ///
 /// The URL may be malformed, and its password may contain any character. So this hides too much rather than too little.
 pub fn hide_passwords(text: &str) -> String {
-    let lines = text.split('\n').map(|line| in_query(&in_credentials(line)));
+    let lines = text.split('\n').map(|line| {
+        let words = line.split(' ').map(without_scheme);
+        in_query(&in_credentials(&words.collect::<Vec<_>>().join(" ")))
+    });
     lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Handles a URL whose `://` is missing or mistyped.
+fn without_scheme(word: &str) -> String {
+    let credentials = word.rsplit_once('@').filter(|_| !word.contains("://"));
+    let hidden = credentials.and_then(|(credentials, host)| {
+        let (user, _) = credentials.split_once(':')?;
+        Some(format!("{user}:{HIDDEN}@{host}"))
+    });
+    hidden.unwrap_or_else(|| word.to_owned())
 }
 
 fn in_credentials(line: &str) -> String {
@@ -49,6 +62,8 @@ mod tests {
                 "\"pg://db?password=se cret\" (file)",
                 "\"pg://db?password=***\" (file)",
             ),
+            ("x: 'ann:secret@db'", "x: 'ann:***@db'"),
+            ("pg:/ann:secret@db", "pg:***@db"),
             ("http://db:80\nann@db", "http://db:80\nann@db"),
             ("postgres://ann@db:5432", "postgres://ann@db:5432"),
         ] {

@@ -89,7 +89,8 @@ fn answer(verdict: Verdict) -> Response {
 }
 
 async fn status(State(cluster): State<Cluster>) -> Response {
-    let json = serde_json::to_string(&cluster.status()).expect("text and numbers always encode");
+    let status = crate::internal::status::without_passwords(cluster.status());
+    let json = serde_json::to_string(&status).expect("text and numbers always encode");
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use funk::{Client, NodeStatus};
+use funk::Client;
+use funk_http::internal::status::without_passwords;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -69,28 +70,12 @@ pub(super) async fn run(arguments: &DiagnosisArgs) -> Result<Vec<String>, Failur
 
 /// A node's status, history and events, or the error that prevented fetching them.
 async fn describe(client: &Client, addr: std::net::SocketAddr) -> Value {
-    let mut status = match client.status(addr).await {
-        Ok(status) => status,
+    let status = match client.status(addr).await {
+        Ok(status) => without_passwords(status),
         Err(error) => return json!({ "error": error.to_string() }),
     };
-    hide_passwords(&mut status);
     // An older node does not support these requests.
     let history = client.history(addr).await.ok();
     let events = client.events(addr, 0).await.ok();
     json!({ "status": status, "history": history, "events": events })
-}
-
-/// `http://user:password@host` becomes `http://...@host`.
-fn hide_passwords(status: &mut NodeStatus) {
-    for endpoint in status
-        .endpoints
-        .values_mut()
-        .flat_map(|nodes| nodes.values_mut())
-    {
-        if let Some((scheme, rest)) = endpoint.split_once("://")
-            && let Some((_, host)) = rest.rsplit_once('@')
-        {
-            *endpoint = format!("{scheme}://...@{host}");
-        }
-    }
 }

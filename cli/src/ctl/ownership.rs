@@ -3,6 +3,7 @@
 use clap::Args;
 use funk::key::shard_of;
 use funk::{MapChange, NodeId, ShardId};
+use funk_http::internal::status::without_passwords;
 use serde_json::json;
 
 use super::{CommonArgs, age, json};
@@ -52,7 +53,7 @@ pub(super) async fn nodes(common: &CommonArgs) -> Result<Vec<String>, Failure> {
 
 pub(super) async fn endpoints(common: &CommonArgs, filter: &str) -> Result<Vec<String>, Failure> {
     let asked = common.ask(async |client, addr| client.status(addr).await);
-    let endpoints = asked.await?.endpoints;
+    let endpoints = without_passwords(asked.await?).endpoints;
     let wanted = endpoints.iter().filter(|(name, _)| name.contains(filter));
     let lines = wanted.flat_map(|(name, nodes)| {
         nodes.iter().map(move |(node, value)| match common.json {

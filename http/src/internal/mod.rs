@@ -1,10 +1,11 @@
 //! What the other crates of this workspace need beyond the public API. Not covered by semantic versioning.
 //!
-//! [`identity`] is for `funk-state`, [`proxy`] for `funk-proxy`, and [`Scanner`] for the fuzzer. The methods that take their types
+//! [`identity`] is for `funk-state`, [`proxy`] for `funk-proxy`, [`status`] for `funk`, and [`Scanner`] for the fuzzer. The methods that take their types
 //! need private fields, and so are in `layer.rs`: the hidden `impl ShardLayer`, and `Sharded::serve`.
 
 pub mod identity;
 pub mod proxy;
+pub mod status;
 
 #[cfg(feature = "health")]
 pub use crate::console::Stage;
