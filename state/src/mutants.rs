@@ -327,6 +327,8 @@ funk::declare_mutants! {
     BurstStaysRecent = "burst-stays-recent",
     /// A survey sees only the oldest records, whatever their type (rule E40).
     BurstHidesLateWork = "burst-hides-late-work",
+    /// The warning about a handler of changes quotes its error (rule E41).
+    WarningQuotesError = "warning-quotes-error",
     /// A wait for a move into an inbox does not have it committed (rule E37).
     DeferredMoveStays = "deferred-move-stays",
     /// A full table of activity drops keys whatever their figures (rule E33).

@@ -17,8 +17,8 @@ Examples:
   funk ctl diag --out - | less
 
 Queries every node that the first one knows. The file contains their status, recent events and changes of the shard map. It has no
-certificates, private keys or stored values, and no passwords of endpoints. Warnings may name the keys of entities, so review it before
-you send it.
+certificates, private keys or stored values, and no passwords of endpoints. Warnings may name a busy key, or quote the store and the
+hooks of a Rust service, so review it before you send it.
 
 Exit status: 0 the file is written; 1 it is not, or no node responded; 2 invalid arguments.";
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use funk_state::feed::{Change, Event, FeedError, Position, ReaderStatus, Retained, Start, Status};
+use funk_state::feed::{
+    Change, Event, FeedError, HandlerFailure, Position, ReaderStatus, Retained, Start, Status,
+};
 use funk_state::{EntityClient, ErrorKind};
 use indicatif::HumanBytes;
 
@@ -193,6 +195,21 @@ fn describe_status(status: &Status) -> impl Iterator<Item = String> {
         .chain(status.readers.iter().map(describe_reader))
 }
 
+fn describe_failure(failure: &HandlerFailure) -> String {
+    format!(
+        "handler {} has failed {} times: {}",
+        failure.name, failure.failures, failure.last_error
+    )
+}
+
+/// The output of `funk state feed`.
+#[derive(serde::Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: Status,
+    failing: Vec<HandlerFailure>,
+}
+
 impl FeedArgs {
     pub(super) async fn run(&self, entities: &EntityClient) -> Result<u8, Failure> {
         if let Some(name) = &self.forget {
@@ -209,9 +226,13 @@ impl FeedArgs {
             errln!("warning: {}", describe_retained(&retained));
         }
         let status = entities.feed_status().await.map_err(Failure::error)?;
+        let failing = entities.failing_handlers().await.map_err(Failure::error)?;
+        let report = Report { status, failing };
         match self.json {
-            true => crate::write_out([json(&status)]),
-            false => crate::write_out(describe_status(&status)),
+            true => crate::write_out([json(&report)]),
+            false => crate::write_out(
+                describe_status(&report.status).chain(report.failing.iter().map(describe_failure)),
+            ),
         }
     }
 }

@@ -146,7 +146,7 @@ groups:
           severity: warning
         annotations:
           summary: "The feed, or a handler of changes, fails on {{ $labels.node }}"
-          description: "`funk status` gives the error."
+          description: "`funk status` says which. `funk state feed` has the error of a handler."
       - alert: FunkFeedLags
         expr: funk_condition{condition="feed-lag"} == 1
         for: 2m

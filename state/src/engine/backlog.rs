@@ -73,8 +73,16 @@ impl Background {
 pub(crate) struct Failure {
     pub(crate) record: RecordKey,
     pub(crate) failures: u32,
-    /// Unless only the node's memory has it.
-    pub(crate) reason: Option<String>,
+}
+
+impl Failure {
+    /// The text for a condition, which names no key (rule E41).
+    pub(crate) fn describe(&self) -> String {
+        let owner = self.record.as_part().map(|(entity, _)| entity);
+        let kind = owner.as_ref().unwrap_or(&self.record).entity_kind();
+        let (kind, failures) = (kind.unwrap_or_default(), self.failures);
+        format!("one of the kind {kind} has failed {failures} times")
+    }
 }
 
 /// What one survey has found of one kind of work.

@@ -50,6 +50,8 @@ pub(crate) enum FeedCall {
     Identity,
     /// Reports that the cluster's clock has stepped, so that an archive has a gap.
     ClockStep { from_ms: u64, to_ms: u64 },
+    /// Responds with a [`HandlerFailure`] for each handler that is failing.
+    Failures,
 }
 
 /// What shows whether an archive belongs to a cluster (rule A6).
@@ -61,6 +63,18 @@ pub(crate) struct Identity {
     /// The stored positions of all readers.
     pub(crate) positions: Vec<Point>,
     pub(crate) has_rows: bool,
+}
+
+/// A handler of changes whose last page has failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HandlerFailure {
+    /// The handler's name.
+    pub name: String,
+    /// How often it has failed in a row, on its present node.
+    pub failures: u32,
+    /// Why it has failed last.
+    pub last_error: String,
 }
 
 /// The extent of the feed.

@@ -88,11 +88,9 @@ fn a_timer_that_keeps_failing_is_a_warning() {
         let world = World::with(counters).await;
         world.run("k", &[Step::Set("until 1".to_owned(), 0)]).await;
         let owner = world.owner("k");
-        assert!(
-            await_reason(&world, owner, "timers-failing")
-                .await
-                .contains("not yet")
-        );
+        let warning = await_reason(&world, owner, "timers-failing").await;
+        assert!(warning.contains("funk state timers"), "{warning}");
+        assert!(warning.ends_with(" times") && !warning.contains('"'));
         world.run("k", &[Step::Add]).await;
         until(async || reason(&world, owner, "timers-failing").is_none()).await;
     });

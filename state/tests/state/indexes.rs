@@ -570,6 +570,7 @@ fn x5_an_entity_without_valid_terms_is_skipped_and_reported() {
         );
         let warning = || (1..=3).find_map(|node| reason(&world, node, "indexes-failing"));
         until(async || warning().is_some()).await;
+        assert!(warning().unwrap().ends_with("--skipped` lists them"));
         world.tell("b", set("y", 0)).await;
         assert_eq!(world.client.find(TAGS).count(9).await, Ok(2));
         until(async || warning().is_none()).await;

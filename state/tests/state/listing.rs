@@ -152,6 +152,6 @@ fn the_next_owner_reports_a_failing_timer_before_its_next_attempt() {
         world.stop(first).await;
         world.client.get("note", "k").await.unwrap();
         let reason = await_reason(&world, world.owner("k"), "timers-failing").await;
-        assert!(reason.contains("failed 9 times: unknown"), "{reason}");
+        assert!(reason.contains("failed 9 times"), "{reason}");
     });
 }

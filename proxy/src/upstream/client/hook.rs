@@ -4,7 +4,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Buf, BufMut, Bytes};
 use funk_http::{Body, BoxError};
@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::{Client, Probe, Protocol, http1, http2, in_time};
 use crate::headers::CALLER;
+use crate::throttle::Throttle;
 use crate::transport::{describe, full};
 
 /// Marks a hook as a gRPC method.
@@ -265,10 +266,14 @@ fn judge(hook: &str, response: &Response<Vec<u8>>, trailers: &HeaderMap) -> Resu
     };
     match field("grpc-status") {
         Some(status) if status != "0" => {
-            let message = field("grpc-message").unwrap_or_default();
-            return Err(format!("gRPC status {status} {message}")
-                .trim_end()
-                .to_owned());
+            // The program's own text must stay out of the error, which becomes a condition that anyone can read.
+            static LOG: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+            if let Some(reason) = field("grpc-message")
+                && LOG.count().is_some()
+            {
+                tracing::warn!(hook, %status, ?reason, "a hook of the program has failed");
+            }
+            return Err(format!("gRPC status {status}"));
         }
         None if is_grpc(hook) => return Err("no gRPC status".to_owned()),
         _ => {}
@@ -307,6 +312,16 @@ mod tests {
                 "{neither}"
             );
         }
+    }
+
+    #[test]
+    fn the_error_of_a_hook_does_not_quote_the_program() {
+        let response = Response::builder()
+            .header("grpc-status", "13")
+            .header("grpc-message", "secret")
+            .body(b"secret".to_vec());
+        let result = judge("grpc", &response.unwrap(), &HeaderMap::new());
+        assert_eq!(result.unwrap_err(), "gRPC status 13");
     }
 
     #[test]

@@ -37,7 +37,8 @@ pub use crate::types::feed::{
     Change, Event, FeedError, Gap, Page, ReaderStatus, Start, Status, Value,
 };
 use crate::wire::feed::FeedCall;
-use crate::wire::{Call, await_upgrade};
+pub use crate::wire::feed::HandlerFailure;
+use crate::wire::{Call, await_upgrade, is_unknown_call};
 pub use handler::Handler;
 pub use retained::Retained;
 
@@ -116,6 +117,15 @@ impl EntityClient {
     /// Returns the feed's size and end, and the lag of each stored position.
     pub async fn feed_status(&self) -> Result<Status, FeedError> {
         self.call_feed(FeedCall::Status).await
+    }
+
+    /// Returns the handlers whose last page has failed. A node of release 0.1.3 reports none: its condition `feed` has the error.
+    pub async fn failing_handlers(&self) -> Result<Vec<HandlerFailure>, FeedError> {
+        let call = Call::Feed(FeedCall::Failures);
+        match self.send_repeatable(ShardId(0), call).await {
+            Err(error) if is_unknown_call(&error) => Ok(Vec::new()),
+            response => decode(&response?)?,
+        }
     }
 
     /// Deletes the stored position of a handler or archiver, and returns whether there was one. A handler that still runs begins again.

@@ -10,8 +10,8 @@ use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use tokio::sync::{OnceCell, watch};
 
+use super::failures::Cause;
 use super::{Feed, HOME};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::MAX_HOLD;
 use crate::shell::registry::{ChangeHandler, Registry};
@@ -30,14 +30,15 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 enum Failure {
     /// The store or the feed is unavailable, which has its own condition.
     Transient,
-    Lasting(String),
+    Lasting(Cause),
 }
 
 impl From<FeedError> for Failure {
     fn from(error: FeedError) -> Self {
         match error {
             FeedError::Cluster(error) if error.is_retryable() => Self::Transient,
-            error => Self::Lasting(error.to_string()),
+            FeedError::Cluster(error) => Self::Lasting(Cause::Private(error.to_string())),
+            error => Self::Lasting(Cause::Public(error.to_string())),
         }
     }
 }
@@ -72,7 +73,7 @@ impl Feed {
                 && let Some(guard) = cluster.resumable_guard(HOME, MAX_HOLD)
             {
                 guard.run(self.while_owner(&guard, &registry)).await;
-                lock(&self.failures).clear();
+                self.failures.clear();
             }
             drop(cluster);
             self.node
@@ -90,7 +91,7 @@ impl Feed {
     async fn while_owner(&self, guard: &ShardGuard, registry: &Registry) {
         let mut next = Some(registry.change_handlers.clone());
         while let Some(handlers) = next {
-            lock(&self.failures).clear();
+            self.failures.clear();
             let set = HandlerSet {
                 feed: self,
                 guard,
@@ -167,15 +168,15 @@ impl HandlerSet<'_> {
             };
             match handled.await {
                 Ok(is_current) => {
-                    lock(failures).remove(&handler.name);
+                    failures.remove(&handler.name);
                     backoff = MIN_BACKOFF;
                     wait = if is_current { WAIT } else { wait };
                     continue;
                 }
                 Err(Failure::Transient) => backoff = backoff.min(MAX_BACKOFF / 10),
-                Err(Failure::Lasting(error)) => {
-                    tracing::warn!(node = %node.name(), handler = handler.name, error, "a handler of changes failed, and will be retried");
-                    lock(failures).insert(handler.name.clone(), error);
+                Err(Failure::Lasting(cause)) => {
+                    tracing::warn!(node = %node.name(), handler = handler.name, error = cause.text(), "a handler of changes failed, and will be retried");
+                    failures.record(&handler.name, cause);
                 }
             }
             self.unless_ending(node.environment().sleep(backoff)).await;
@@ -220,24 +221,23 @@ impl HandlerSet<'_> {
         }
     }
 
-    async fn call(&self, handler: &ChangeHandler, page: Page) -> Result<(), String> {
+    async fn call(&self, handler: &ChangeHandler, page: Page) -> Result<(), Cause> {
         let Feed { node, failures, .. } = self.feed;
         let mut handled =
             pin!(AssertUnwindSafe(async { (handler.handle)(page).await }).catch_unwind());
         let late = format!("it did not finish a page within {PAGE_TIMEOUT:?}");
         let result = match node.environment().timeout(PAGE_TIMEOUT, &mut handled).await {
             Some(result) => result,
-            None if self.can_cancel => return Err(late),
+            None if self.can_cancel => return Err(Cause::Public(late)),
             // The late attempt could overwrite what a second one writes.
             None => {
-                lock(failures).insert(
-                    handler.name.clone(),
-                    format!("{late}; if it hangs, restart the program"),
-                );
+                let advice = format!("{late}; if it hangs, restart the program");
+                failures.record(&handler.name, Cause::Public(advice));
                 handled.await
             }
         };
-        result.unwrap_or_else(|_| Err("it panicked".to_owned()))
+        let result = result.map_err(|_| Cause::Public("it panicked".to_owned()))?;
+        result.map_err(Cause::Private)
     }
 
     async fn handle(

@@ -8,10 +8,12 @@
 //! | [`positions`] | stored positions, and their lag |
 //! | [`upkeep`] | begins timelines, trims, and reports conditions |
 //! | [`handlers`] | runs the program's handlers |
+//! | [`failures`] | remembers why they fail |
 //! | [`rollbacks`] | notices that a database has lost what they have received |
 //! | [`archivers`] | tells an archiver which cluster this is, and reports steps of the clock |
 
 mod archivers;
+mod failures;
 mod handlers;
 mod pages;
 mod positions;
@@ -20,7 +22,6 @@ mod rollbacks;
 mod scan;
 mod upkeep;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -42,6 +43,7 @@ use crate::types::feed::{Change, FeedError};
 use crate::types::limits::MAX_PAGE_CHANGES;
 use crate::wire::encode;
 use crate::wire::feed::{FeedCall, NO_FEED};
+use failures::Failures;
 
 /// The owner of this shard maintains the feed, and runs the handlers.
 const HOME: ShardId = ShardId(0);
@@ -58,8 +60,7 @@ pub(crate) struct Feed {
     /// When an archiver last reported a step of the clock, while that is a condition.
     clock_stepped_at: Mutex<Option<Time>>,
     requests: Semaphore,
-    /// The last error of each handler that is failing on this node.
-    failures: Mutex<BTreeMap<String, String>>,
+    failures: Failures,
 }
 
 /// The changes of a page that is being filled.
@@ -100,7 +101,7 @@ impl Feed {
             custody: shell.custody.clone(),
             clock_stepped_at: Mutex::default(),
             requests: Semaphore::new(MAX_REQUESTS),
-            failures: Mutex::default(),
+            failures: Failures::default(),
         }
     }
 
@@ -158,6 +159,7 @@ impl Feed {
                 FeedCall::ClockStep { from_ms, to_ms } => {
                     respond(self.record_clock_step(from_ms, to_ms))
                 }
+                FeedCall::Failures => respond(Ok(self.failures.list())),
             }
         };
         tokio::select! {

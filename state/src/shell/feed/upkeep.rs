@@ -12,7 +12,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{Feed, HOME, unavailable};
 use crate::format::feed::control::Setting;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::feed::wanted_retention;
 use crate::types::error::Error;
@@ -254,9 +253,7 @@ impl Feed {
     }
 
     fn warn(&self, cluster: &Cluster, failure: Option<String>, readers: &[ReaderStatus]) {
-        let of_handler = lock(&self.failures)
-            .first_key_value()
-            .map(|(name, error)| format!("the handler of changes {name:?} fails: {error}"));
+        let of_handler = self.failures.warning();
         let lag = self
             .custody
             .feed_setting()

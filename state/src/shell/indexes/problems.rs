@@ -1,4 +1,4 @@
-//! Finds the indexes that stay incomplete or leave entities out, for the condition `indexes-failing` (rule X5).
+//! Finds the indexes that stay incomplete or leave entities out, for the condition `indexes-failing` (rules X5 and E41).
 
 use std::time::Duration;
 
@@ -44,9 +44,8 @@ impl Indexes {
             .await?;
         for (id, declared) in Vec::from_iter(catalog.iter()) {
             // A lasting failure is reported again within the longest backoff.
-            let error = lock(&self.errors).get(&id).cloned();
-            if let Some((error, _)) =
-                error.filter(|(_, at)| self.node.now().lease.since(*at) < 12 * INTERVAL)
+            let failed_at = lock(&self.errors).get(&id).map(|(_, at)| *at);
+            if failed_at.is_some_and(|at| self.node.now().lease.since(at) < 12 * INTERVAL)
                 && (declared.pass.is_some()
                     || !self
                         .records
@@ -56,11 +55,13 @@ impl Indexes {
                         .is_empty())
             {
                 return Ok(Some(format!(
-                    "{id} cannot be completed, so its queries fail; see `funk state indexes`; {error}"
+                    "{id} cannot be completed, so its queries fail; `funk state indexes` has the error"
                 )));
             }
-            if let Some(skipped) = self.describe_skipped(&id).await? {
-                return Ok(Some(format!("{id} {skipped}")));
+            if self.describe_skipped(&id).await?.is_some() {
+                return Ok(Some(format!(
+                    "{id} leaves out entities, and `funk state indexes --skipped` lists them"
+                )));
             }
         }
         Ok(None)

@@ -77,7 +77,7 @@ impl Monitor {
                 });
                 warn(names.late, late);
                 let failure = failure.map(|failure| {
-                    format!("{work} fail, and `funk state {work}` lists them; {failure}")
+                    format!("{work} fail, and `funk state {work}` lists them with their errors; {failure}")
                 });
                 // Logged where they fail.
                 cluster.set_condition(names.failing, Effect::Warning, failure);

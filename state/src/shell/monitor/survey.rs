@@ -17,7 +17,6 @@ use crate::format::head::Collection;
 use crate::format::key_type::KeyType;
 use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
-use crate::format::steps::Progress;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
@@ -37,7 +36,6 @@ const RECORDS_PER_SCAN: usize = 1_024;
 /// So many of the next timers of newly gained shards are checked for earlier failures.
 const MAX_INHERITED: usize = 1_024;
 const RECORDS_PER_LOAD: usize = 32;
-const UNKNOWN_REASON: &str = "unknown until its next attempt";
 /// Longer than the timeout of a handler, and than a failover.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 /// Less is normal after a restart.
@@ -47,14 +45,7 @@ impl Monitor {
     /// The latest repeated failure of this work, and how late it is, if either is worth a warning.
     pub(super) fn surveyed(&self, work: Background) -> (Option<String>, Option<String>) {
         let backlog = lock(&self.latest)[work as usize].clone();
-        let failure = backlog.failure.map(|failure| {
-            let (record, failures) = (failure.record, failure.failures);
-            let reason = failure
-                .reason
-                .or_else(|| self.scheduler.timer_errors.last(&record, ONLY));
-            let reason = reason.as_deref().unwrap_or(UNKNOWN_REASON);
-            format!("{record} has failed {failures} times: {reason}")
-        });
+        let failure = backlog.failure.as_ref().map(Failure::describe);
         let late_after = match work {
             Background::Timers => TIMERS_LATE_AFTER,
             Background::Messages | Background::Jobs => LATE_AFTER,
@@ -155,15 +146,8 @@ impl Monitor {
             for ((_, key), value) in keys.into_iter().zip(values) {
                 let entity = RecordKey(key).unit();
                 let record = Record::decode(&value.unwrap_or_default()).unwrap_or_default();
-                for (name, timer) in record
-                    .content
-                    .timers
-                    .iter()
-                    .filter(|(_, timer)| timer.failures > 0)
-                {
-                    let reason = self.scheduler.timer_errors.last(&entity, name);
-                    let reason = reason.as_deref().unwrap_or(UNKNOWN_REASON);
-                    metrics.note_failing_timer(&entity, name, timer.failures, reason, now.lease);
+                for timer in record.content.timers.values() {
+                    metrics.note_failing_timer(&entity, timer.failures, now.lease);
                 }
             }
             tokio::task::yield_now().await;
@@ -211,23 +195,16 @@ impl Monitor {
         key: &RecordKey,
         value: &[u8],
     ) -> (Background, Collection, Option<Failure>) {
-        let (content, failures, reason) = match Record::decode(value) {
+        let (content, failures) = match Record::decode(value) {
             Ok(Record { content, .. }) => {
                 let failures = content.timers.get(ONLY).map_or(0, |timer| timer.failures);
-                let reason = match (key.key_type(), &content.state) {
-                    (Some(KeyType::Inbox), Some(text)) => {
-                        Some(String::from_utf8_lossy(&text.data).into())
-                    }
-                    _ => Progress::of(&content).error,
-                };
-                (content, failures, reason)
+                (content, failures)
             }
-            Err(reason) => (Default::default(), MIN_FAILURES, Some(reason)),
+            Err(_) => (Default::default(), MIN_FAILURES),
         };
         let failure = Failure {
             record: key.clone(),
             failures,
-            reason,
         };
         if key.key_type() == Some(KeyType::Inbox) {
             return (Background::Messages, content.messages(), Some(failure));

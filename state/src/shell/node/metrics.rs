@@ -10,7 +10,7 @@ use funk::status::EntityCounts;
 use funk::time::Time;
 
 use crate::engine::MIN_BACKOFF;
-use crate::engine::backlog::{Backlog, MIN_FAILURES};
+use crate::engine::backlog::{Backlog, Failure, MIN_FAILURES};
 use crate::format::record::RecordKey;
 use crate::lock;
 
@@ -159,36 +159,23 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn timer_failed(
-        &self,
-        entity: &RecordKey,
-        name: &str,
-        failures: u32,
-        reason: &str,
-        now: Time,
-    ) {
+    pub(crate) fn timer_failed(&self, entity: &RecordKey, failures: u32, now: Time) {
         #[cfg(feature = "metrics")]
         if let Some(recorder) = &self.recorder {
             recorder.timer_failures.increment(1);
         }
-        self.note_failing_timer(entity, name, failures, reason, now);
+        self.note_failing_timer(entity, failures, now);
     }
 
     /// Keeps a failure for the condition `timers-failing`, without counting an attempt.
-    pub(crate) fn note_failing_timer(
-        &self,
-        entity: &RecordKey,
-        name: &str,
-        failures: u32,
-        reason: &str,
-        now: Time,
-    ) {
+    pub(crate) fn note_failing_timer(&self, entity: &RecordKey, failures: u32, now: Time) {
         if failures >= MIN_FAILURES {
             // Until after its next attempt.
             let retention =
                 MIN_FAILURE_RETENTION + MIN_BACKOFF * 2 * 2_u32.saturating_pow(failures);
             let (text, until) = &mut *lock(&self.failing_timer);
-            *text = format!("{name:?} of {entity} has failed {failures} times: {reason}");
+            let record = entity.clone();
+            *text = Failure { record, failures }.describe();
             *until = (now + retention.min(MAX_FAILURE_RETENTION)).max(*until);
         }
     }

@@ -206,8 +206,7 @@ impl Scheduler {
         });
         drop(lock);
         if let Ok(Some(failures)) = failures {
-            node.metrics()
-                .timer_failed(key, &due.name, failures, &reason, now.lease);
+            node.metrics().timer_failed(key, failures, now.lease);
         }
         if let Some(failures) = failures.ok()?.filter(|failures| failures.is_power_of_two()) {
             tracing::warn!(

@@ -14,9 +14,10 @@ fn a_blocked_inbox_is_a_warning_that_outlives_its_owner() {
             .await;
         world.send("a", "b", 0, 3).await.unwrap().unwrap();
         let warning = await_reason(&world, world.owner("b"), "messages-failing").await;
-        for part in ["funk state messages", r#"room "b""#, "closed"] {
+        for part in ["funk state messages", "of the kind room has failed"] {
             assert!(warning.contains(part), "{warning}");
         }
+        assert!(!warning.contains('"') && !warning.contains("closed"));
         world.stop(world.owner("b")).await;
         world.peek("b").await;
         let owner = world.owner("b");
@@ -82,9 +83,10 @@ fn a_failing_job_is_a_warning_and_is_listed_with_its_error() {
             .await;
         let owner = world.owner("a");
         let warning = await_reason(&world, owner, "jobs-failing").await;
-        for part in ["funk state jobs", r#"room "a""#, "panicked"] {
+        for part in ["funk state jobs", "of the kind room has failed"] {
             assert!(warning.contains(part), "{warning}");
         }
+        assert!(!warning.contains('"') && !warning.contains("panicked"));
         let job = jobs().await.remove(0);
         assert_eq!(
             (job.entity.key.as_deref(), &*job.job, job.running),

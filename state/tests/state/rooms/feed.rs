@@ -509,11 +509,10 @@ fn h9_a_handler_continues_after_its_failures_and_on_the_next_node() {
         world.set_value("a", 2).await;
         sleep(2_000).await;
         let first = world.home();
-        assert!(
-            reason(&world, first, "feed")
-                .unwrap()
-                .contains("the index is down")
-        );
+        let warning = reason(&world, first, "feed").unwrap();
+        assert!(warning.contains("\"copy\"") && !warning.contains("the index is down"));
+        let failing = world.client.failing_handlers().await.unwrap().remove(0);
+        assert!(failing.failures > 1 && failing.last_error == "the index is down");
         world.client.trim_feed().await.unwrap();
         world.stop(first).await;
         received.fails.store(false, Relaxed);

@@ -24,6 +24,7 @@ mod released;
 mod released_history;
 mod repairs;
 mod saves;
+mod secrets;
 mod steps;
 mod streams;
 mod tails;

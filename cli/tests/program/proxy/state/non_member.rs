@@ -78,7 +78,7 @@ fn the_status_of_any_node_shows_that_work_fails_on_another() {
     ] {
         fail();
         let text = run(command).out;
-        assert!(text.contains("broken"), "{text}");
+        assert_eq!(text.contains("broken"), command[0] == "state", "{text}");
         assert!(
             !text.contains(['\x1b', '\u{9b}']) && !text.contains("\nforged"),
             "{text:?}"

@@ -63,6 +63,20 @@ impl Puppet {
 
     /// Starts the proxy by way of a program that ends as `funk`.
     pub(super) fn start_by(scratch: &Scratch, way: &[&str], arguments: &str) -> Self {
+        Self::launch(scratch, way, arguments, None)
+    }
+
+    /// A cluster of one node, whose program declares these handlers of changes.
+    pub(super) fn with_readers(scratch: &Scratch, arguments: &str, readers: &'static str) -> Self {
+        Self::launch(scratch, &[], &format!("{ALONE} {arguments}"), Some(readers))
+    }
+
+    fn launch(
+        scratch: &Scratch,
+        way: &[&str],
+        arguments: &str,
+        readers: Option<&'static str>,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let upstream = listener.local_addr().unwrap();
         let (sender, requests) = mpsc::channel();
@@ -77,7 +91,7 @@ impl Puppet {
                     let mut handler = Handler { request, peer };
                     // With a feed, the proxy asks for handlers of changes.
                     if handler.request.header("funk-caller") == Some("readers") {
-                        handler.respond(404, "");
+                        handler.respond(readers.map_or(404, |_| 200), readers.unwrap_or_default());
                         return None;
                     }
                     sender.send(handler).ok()

@@ -87,34 +87,6 @@ fn each_kind_of_background_work_has_a_command_alerts_and_a_panel() {
 }
 
 #[test]
-fn failing_messages_and_jobs_are_shown_with_their_keys() {
-    let site = Site::new("state-failing", "");
-    let message = ("POST", "/send?key=ledger", "order");
-    let changes = [message, message, ("PUT", "/jobs/encode", "")];
-    assert_eq!(site.change("video", &changes), 200);
-    let fail_and_read = || {
-        for mut handler in site.proxy.requests.try_iter() {
-            handler.respond(500, "");
-        }
-        site.get("/status") + &site.get("/metrics")
-    };
-    let expected = [
-        r#"the inbox of proxy \"ledger\" has failed"#,
-        r#"a job of proxy \"video\" has failed"#,
-        r#"funk_entities_backlog{node="n1",work="messages"} 2"#,
-        r#"condition="jobs-failing"} 1"#,
-    ];
-    until(fail_and_read, |text| {
-        expected.iter().all(|part| text.contains(part))
-    });
-    let jobs = site.state("jobs").succeeds().to_owned();
-    assert!(
-        jobs.starts_with("proxy video \"encode\"") && jobs.contains("500"),
-        "{jobs}"
-    );
-}
-
-#[test]
 fn a_kind_needs_a_route_or_an_entity() {
     let folder = Scratch::new("state-kinds-routes");
     let routes = folder.join("routes");
