@@ -263,6 +263,14 @@ funk::declare_mutants! {
     FailedPageSkipped = "failed-page-skipped",
     /// Handlers continue from positions that have gone back with the database (rule H10).
     HandlerMissesRollback = "handler-misses-rollback",
+    /// A sequence that is behind the feed's records is not repaired (rule H11).
+    FeedTrustsSequence = "feed-trusts-sequence",
+    /// Each search for unpublished records begins at the start of the index (rule H12).
+    FeedHasNoFloor = "feed-has-no-floor",
+    /// The floor passes a commit that is in flight (rule H12).
+    FloorPassesOpenCommit = "floor-passes-open-commit",
+    /// The floor stays although the records have new numbers (rule H12).
+    FloorOutlivesRecords = "floor-outlives-records",
     /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
     ForeignRowsKept = "foreign-rows-kept",
     /// An update omits the rows that change after they were compared (rule D13).

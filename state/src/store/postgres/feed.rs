@@ -7,10 +7,12 @@ use funk::ShardId;
 use tokio_postgres::types::Type;
 
 use super::control::{PAGE, paged_row};
+use super::floor::{Floor, Observation, Published};
 use super::functions::Function;
 use super::pool::Parameter;
 use super::{COMMIT, PostgresStore, column, expand, signed};
 use crate::format::feed::{Boundary, Frame, MAX_RAISE_MS, OVERHEAD_BYTES, sum_of};
+use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{MAX_PAGE_ROWS, Position, Row};
 use crate::store::feed::{Bounds, FeedStore, MAX_STEP_RECORDS, MAX_TRIM_BYTES, Stored};
@@ -19,35 +21,47 @@ use crate::store::{Batch, Fence, Pending, StoreError};
 /// The end of a commit's statement, which [`RECORD`] precedes.
 const RESULT: &str = "SELECT shard FROM applied";
 
-/// Its parameters follow those of the commit.
+/// Its parameters follow those of the commit. The cast fails the commit if its serial number is too low (rule H11).
 const RECORD: &str = ",
     recorded AS (
         INSERT INTO {schema}.funk_feed (checksum, time_ms, frames)
         SELECT sum(checksum), max(time_ms), string_agg(frame, ''::bytea)
-        FROM unnest($9, $10, $11, $12) r(shard, checksum, time_ms, frame) WHERE (shard IN (TABLE applied)) IS TRUE HAVING count(*) > 0) ";
+        FROM unnest($9, $10, $11, $12) r(shard, checksum, time_ms, frame) WHERE (shard IN (TABLE applied)) IS TRUE HAVING count(*) > 0
+        RETURNING (CASE WHEN id < (SELECT id FROM {schema}.funk_feed ORDER BY id DESC LIMIT 1) THEN 'funk_feed_id_seq is behind at ' || id END)::int) ";
 
 const EXIST: &str = "SELECT to_regclass($1) IS NOT NULL AND to_regclass($1 || '_head') IS NOT NULL";
 
-/// `min` uses the index whatever the statistics say.
+/// Begins a statement whose first five parameters are the [`Hints`]. `floor` has no row if its anchor is gone (rule H12).
+const HINTED: &str = "
+    WITH head AS (
+        SELECT *, ctid AS address FROM {schema}.funk_feed_head WHERE ctid = $1::tid
+        UNION ALL SELECT *, ctid FROM {schema}.funk_feed_head LIMIT 1),
+    floor AS (SELECT $2 FROM {schema}.funk_feed WHERE (id, start, sum) = ($3, $4, $5)),";
+
+/// `min` and `max` use the index whatever the statistics say. The locks are listed only while a number has yet to settle.
 const PEEK: &str = "
-    SELECT start, next, sum, (SELECT min(id) FROM {schema}.funk_feed WHERE start IS NULL) IS NOT NULL FROM {schema}.funk_feed_head WHERE one = $1";
+    pending AS (SELECT min(id) AS id FROM {schema}.funk_feed WHERE start IS NULL AND id > coalesce((TABLE floor), 0))
+    SELECT head.start, head.next, head.sum, pending.id IS NOT NULL, address::text, EXISTS (TABLE floor), pending.id, last.id, last.start, last.sum,
+        CASE WHEN last.id <> $6 THEN ARRAY(SELECT virtualtransaction FROM pg_locks WHERE relation = to_regclass($7) AND mode = 'RowExclusiveLock') END
+    FROM head, pending LEFT JOIN {schema}.funk_feed last ON last.start = (SELECT max(start) FROM {schema}.funk_feed)";
 
 /// It returns no row if another statement has published since its snapshot. It writes the head even without records (rule H3).
 const PUBLISH: &str = "
-    WITH head AS (TABLE {schema}.funk_feed_head),
-    pending AS (SELECT id, checksum, time_ms, octet_length(frames) + $2 AS size FROM {schema}.funk_feed WHERE start IS NULL ORDER BY id LIMIT $1),
+    pending AS (
+        SELECT id, checksum, time_ms, octet_length(frames) + $7 AS size FROM {schema}.funk_feed
+        WHERE start IS NULL AND id > coalesce((TABLE floor), 0) ORDER BY id LIMIT $6),
     placed AS (
         SELECT id, size, checksum, head.next + sum(size) OVER earlier AS next, head.sum + sum(checksum) OVER earlier AS sum,
-            greatest(max(p.time_ms) OVER earlier, CASE WHEN head.time_ms <= max(p.time_ms) OVER earlier + $3 THEN head.time_ms END) AS time_ms
+            greatest(max(p.time_ms) OVER earlier, CASE WHEN head.time_ms <= max(p.time_ms) OVER earlier + $8 THEN head.time_ms END) AS time_ms
         FROM pending p, head WINDOW earlier AS (ORDER BY id)),
     moved AS (
         UPDATE {schema}.funk_feed_head h SET (next, sum, time_ms) = (
             SELECT coalesce(max(next), h.next), coalesce(max(sum), h.sum) % 4294967296, coalesce(max(time_ms), h.time_ms) FROM placed)
-        WHERE h.next = (SELECT next FROM head) AND {settings} RETURNING start, next, sum),
+        WHERE h.ctid = (SELECT address FROM head) AND h.next = (SELECT next FROM head) AND {settings} RETURNING start, next, sum, ctid AS address),
     published AS (
         UPDATE {schema}.funk_feed f SET start = p.next - p.size, sum = (p.sum - p.checksum) % 4294967296, time_ms = p.time_ms
         FROM placed p WHERE f.id = p.id AND f.id = ANY(ARRAY(SELECT id FROM pending)) AND EXISTS (TABLE moved))
-    SELECT *, (SELECT count(*) FROM pending) = $1 FROM moved";
+    SELECT start, next, sum, (SELECT count(*) FROM pending) = $6, address::text FROM moved";
 
 const RECORDS: &str = "SELECT start, sum, time_ms, frames FROM {schema}.funk_feed WHERE start >= $1 AND start < $2 ORDER BY start";
 
@@ -72,6 +86,34 @@ pub(super) fn recorded_commit() -> String {
     .concat()
 }
 
+/// What lets a statement skip the old versions of rows, which PostgreSQL keeps during a long snapshot (rule H12).
+#[derive(Clone, Default)]
+pub(super) struct Hints {
+    /// The `ctid` at which the head was seen last.
+    head_address: Option<String>,
+    floor: Floor,
+}
+
+impl Hints {
+    fn parameters(&self) -> [Parameter<'_>; 5] {
+        let anchor = &self.floor.anchor;
+        [
+            (&self.head_address, Type::TEXT),
+            (&self.floor.published, Type::INT8),
+            (&anchor.id, Type::INT8),
+            (&anchor.start, Type::INT8),
+            (&anchor.sum, Type::INT8),
+        ]
+    }
+}
+
+fn hinted(sql: &str) -> String {
+    match mutated(Mutant::FloorOutlivesRecords) {
+        true => HINTED.replace("WHERE (id, start, sum) = ($3, $4, $5)", "LIMIT 1") + sql,
+        false => [HINTED, sql].concat(),
+    }
+}
+
 fn number(row: &tokio_postgres::Row, index: usize) -> Result<u64, StoreError> {
     Ok(column::<i64>(row, index)? as u64)
 }
@@ -89,6 +131,24 @@ fn bounds(row: &tokio_postgres::Row) -> Result<Bounds, StoreError> {
         start: number(row, 0)?,
         end: boundary(row, 1)?,
         has_more: column(row, 3)?,
+    })
+}
+
+/// Reads the columns of [`PEEK`] that follow the bounds and the address.
+fn observation(row: &tokio_postgres::Row) -> Result<Observation, StoreError> {
+    let last = match column(row, 7)? {
+        Some(id) => Some(Published {
+            id,
+            start: column(row, 8)?,
+            sum: column(row, 9)?,
+        }),
+        None => None,
+    };
+    Ok(Observation {
+        has_anchor: column(row, 5)?,
+        first_unpublished: column(row, 6)?,
+        last,
+        writers: column(row, 10)?,
     })
 }
 
@@ -126,16 +186,18 @@ impl PostgresStore {
             .await
     }
 
-    /// Runs a statement that locks the head, and returns its row.
+    /// Runs a statement that locks the head, and returns its row. The `numbers` follow the `hints` as parameters.
     async fn move_head(
         &self,
         sql: &str,
+        hints: &[Parameter<'_>],
         numbers: [u64; 3],
     ) -> Result<Option<tokio_postgres::Row>, StoreError> {
         let numbers = numbers.map(signed);
         let parameters = numbers
             .each_ref()
             .map(|number| -> Parameter<'_> { (number, Type::INT8) });
+        let parameters = [hints, &parameters].concat();
         tokio::select! {
             biased;
             rows = self.query(sql, &parameters) => Ok(rows?.pop()),
@@ -165,13 +227,19 @@ impl FeedStore for PostgresStore {
                     "PostgreSQL: funk_feed_head is empty; drop it to begin a new feed".to_owned(),
                 )
             };
-            bounds(
-                &self
-                    .query(PEEK, &[(&true, Type::BOOL)])
-                    .await?
-                    .pop()
-                    .ok_or_else(empty)?,
-            )
+            let hints = lock(&self.feed_hints).clone();
+            let table = expand("{schema}.funk_feed", self.schema());
+            let own: [Parameter<'_>; 2] =
+                [(&hints.floor.settled, Type::INT8), (&table, Type::TEXT)];
+            let parameters = [&hints.parameters()[..], &own].concat();
+            let row = self.query(&hinted(PEEK), &parameters).await?.pop();
+            let row = row.ok_or_else(empty)?;
+            // Each floor is valid by itself, so it does not matter which of two concurrent ones stays.
+            *lock(&self.feed_hints) = Hints {
+                head_address: column(&row, 4)?,
+                floor: hints.floor.after(observation(&row)?),
+            };
+            bounds(&row)
         })
     }
 
@@ -184,11 +252,16 @@ impl FeedStore for PostgresStore {
                 ),
                 false => PUBLISH,
             };
+            let hints = lock(&self.feed_hints).clone();
+            let limits = [MAX_STEP_RECORDS as u64, OVERHEAD_BYTES, MAX_RAISE_MS];
             match self
-                .move_head(sql, [MAX_STEP_RECORDS as u64, OVERHEAD_BYTES, MAX_RAISE_MS])
+                .move_head(&hinted(sql), &hints.parameters(), limits)
                 .await?
             {
-                Some(row) => bounds(&row),
+                Some(row) => {
+                    lock(&self.feed_hints).head_address = column(&row, 4)?;
+                    bounds(&row)
+                }
                 None => Ok(Bounds {
                     has_more: true,
                     ..self.peek().await?
@@ -217,7 +290,7 @@ impl FeedStore for PostgresStore {
     fn trim(&self, until: u64) -> Pending<'_, bool> {
         Box::pin(async move {
             Ok(self
-                .move_head(TRIM, [until, MAX_STEP_RECORDS as u64, MAX_TRIM_BYTES])
+                .move_head(TRIM, &[], [until, MAX_STEP_RECORDS as u64, MAX_TRIM_BYTES])
                 .await?
                 .is_some())
         })

@@ -5,8 +5,10 @@ mod connect;
 mod control;
 mod feed;
 pub(crate) mod files;
+mod floor;
 mod functions;
 mod pool;
+mod renumber;
 mod scan;
 pub(crate) mod settings;
 mod tables;
@@ -106,6 +108,7 @@ pub struct PostgresStore {
     /// Where the tables were when the store was first opened. From then on they are not looked up.
     opened_schema: OnceLock<String>,
     functions: Functions,
+    feed_hints: std::sync::Mutex<feed::Hints>,
 }
 
 impl fmt::Debug for PostgresStore {
@@ -137,6 +140,7 @@ impl PostgresStore {
             configured_schema: settings.schema.clone(),
             opened_schema: OnceLock::new(),
             functions: Functions::default(),
+            feed_hints: Default::default(),
             pool: Pool::new(Connector::new(settings)),
         })
     }
@@ -290,7 +294,8 @@ impl Store for PostgresStore {
                 (&due, Type::INT8_ARRAY),
                 (&origins, Type::INT4_ARRAY),
             ];
-            self.fenced_and_recorded(&fences, &changes, batches).await
+            self.renumbering(|| self.fenced_and_recorded(&fences, &changes, batches))
+                .await
         })
     }
 

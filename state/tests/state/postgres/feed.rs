@@ -1,4 +1,4 @@
-//! The feed in a real database (rules H1 and H2).
+//! The feed in a real database (rules H1, H2, H11 and H12).
 
 use funk::Cluster;
 use funk::transport::memory::MemoryNetwork;
@@ -8,6 +8,7 @@ use futures_util::future::{join, join_all};
 
 use super::*;
 use crate::counter::{Counter, Run, Step};
+use crate::postgres_server::PASSWORD;
 use crate::world::{counters, until};
 
 async fn start_node(url: &str) -> (Cluster, EntityClient) {
@@ -53,18 +54,26 @@ async fn read(reader: &mut Changes) -> Vec<String> {
     }
 }
 
+/// Stands for the commit of another node. It repeats the first record.
+const REPEAT_FIRST: &str = "INSERT INTO funk_feed (checksum, time_ms, frames) SELECT checksum, time_ms, frames FROM funk_feed WHERE start = 0";
+
+/// Writes and reads in turns. A reader that follows the feed looks at it before each read, which raises the floor (rule H12).
+async fn add_and_read(client: &EntityClient, reader: &mut Changes, key: &'static str, times: u32) {
+    for value in 1..=times {
+        add(client, key).await;
+        assert_eq!(read(reader).await, [format!("{key}{value}")]);
+    }
+}
+
 #[tokio::test]
 async fn h2_a_record_that_commits_late_is_neither_lost_nor_in_the_way() {
     let Some(postgres) = started() else { return };
     let (cluster, client) = start_node(&postgres.url()).await;
-    let mut reader = client.changes(Start::Oldest);
-    add(&client, "a").await;
-    assert_eq!(read(&mut reader).await, ["a1"]);
-    // Stands for the slow commit of another node.
+    let mut reader = client.changes(Start::Oldest).follow();
+    add_and_read(&client, &mut reader, "a", 1).await;
     let slow = Session::new(&postgres.url()).await;
-    slow.run("BEGIN; INSERT INTO funk_feed (checksum, time_ms, frames) SELECT checksum, time_ms, frames FROM funk_feed").await;
-    add(&client, "b").await;
-    assert_eq!(read(&mut reader).await, ["b1"]);
+    slow.run(&format!("BEGIN; {REPEAT_FIRST}")).await;
+    add_and_read(&client, &mut reader, "b", 4).await;
     slow.run("COMMIT").await;
     assert_eq!(read(&mut reader).await, ["a1"]);
     let page = client.changes(Start::Oldest).next_page().await.unwrap();
@@ -73,7 +82,7 @@ async fn h2_a_record_that_commits_late_is_neither_lost_nor_in_the_way() {
     slow.run("UPDATE funk_fence SET sequence = sequence + 1")
         .await;
     add(&client, "b").await;
-    assert_eq!(read(&mut reader).await, ["b2"]);
+    assert_eq!(read(&mut reader).await, ["b5"]);
     cluster.stop().await;
 }
 
@@ -139,5 +148,92 @@ async fn h2_concurrent_readers_get_one_order_through_pgbouncer() {
         Err(FeedError::Gap(Gap::NewTimeline))
     );
     add(&client, "d").await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn h11_writes_and_readers_continue_after_the_sequence_has_begun_again() {
+    let Some(postgres) = started() else { return };
+    let admin = Session::new(&postgres.url()).await;
+    admin
+        .run(&format!("CREATE USER app PASSWORD '{PASSWORD}'"))
+        .await;
+    // The owner may change the sequence. The other role may change only data.
+    for role in ["funk", "app"] {
+        let url = format!("{}?schema={role}", postgres.url());
+        admin
+            .run(&format!("CREATE SCHEMA {role}; SET search_path = {role}"))
+            .await;
+        open(&url).await.unwrap();
+        admin
+            .run(include_str!("../../../src/store/postgres/feed.sql"))
+            .await;
+        admin.run(&format!("GRANT USAGE ON SCHEMA {role} TO app; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {role} TO app")).await;
+        // As if the first records had been trimmed.
+        admin
+            .run("ALTER TABLE funk_feed ALTER id RESTART 1000")
+            .await;
+        let (cluster, client) = start_node(&url.replace("funk:", &format!("{role}:"))).await;
+        let mut reader = client.changes(Start::Oldest).follow();
+        add_and_read(&client, &mut reader, "a", 4).await;
+        // This reader publishes without a look, and so with the floor from before the repair.
+        let mut reader = client.changes(Start::Now);
+        assert!(read(&mut reader).await.is_empty());
+        // The next number is free but too low in the first round, and taken in the second.
+        for (value, next) in [(1, "1"), (2, "max(id)")] {
+            let restart =
+                format!("SELECT setval('funk_feed_id_seq', {next}, false) FROM funk_feed");
+            admin.run(&format!("{REPEAT_FIRST}; {restart}")).await;
+            add(&client, "b").await;
+            assert_eq!(
+                read(&mut reader).await,
+                ["a1".to_owned(), format!("b{value}")]
+            );
+        }
+        assert_eq!(
+            read(&mut client.changes(Start::Oldest)).await,
+            ["a1", "a2", "a3", "a4", "a1", "b1", "a1", "b2"]
+        );
+        let has_moved = admin.run("SELECT min(id) < 0 FROM funk_feed").await;
+        assert_eq!(has_moved == "t", role == "app");
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn h12_a_long_snapshot_does_not_make_a_reader_scan_old_records() {
+    const OLD_ROWS: u32 = 2_000;
+    let Some(postgres) = started() else { return };
+    let (cluster, client) = start_node(&postgres.url()).await;
+    let mut reader = client.changes(Start::Oldest).follow();
+    add_and_read(&client, &mut reader, "a", 1).await;
+    let (admin, dump) = (
+        Session::new(&postgres.url()).await,
+        Session::new(&postgres.url()).await,
+    );
+    // It also has a transaction id, as a report with a temporary table does.
+    dump.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current()")
+        .await;
+    let repeats = REPEAT_FIRST.replace("WHERE", &format!(", generate_series(1, {OLD_ROWS}) WHERE"));
+    admin.run(&repeats).await;
+    assert_eq!(read(&mut reader).await.len(), OLD_ROWS as usize);
+    add_and_read(&client, &mut reader, "b", 4).await;
+    // A session reports its statistics when it ends.
+    let rows_read = async || {
+        let of_node = "backend_type = 'client backend' AND pid <> pg_backend_pid() AND query NOT LIKE '%txid_current%'";
+        let end = format!(
+            "SELECT pid FROM (SELECT pid FROM pg_stat_activity WHERE {of_node} OFFSET 0) node WHERE pg_terminate_backend(pid)"
+        );
+        let ended = admin.run(&end).await.replace('\n', ",");
+        admin
+            .await_backends(0, &format!("pid = ANY('{{{ended}}}')"))
+            .await;
+        let sum = "SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i WHERE i.relid = t.relid) FROM pg_stat_user_tables t WHERE relname = 'funk_feed'";
+        admin.run(sum).await.parse::<u32>().unwrap()
+    };
+    let before = rows_read().await;
+    add_and_read(&client, &mut reader, "c", 8).await;
+    let rows = rows_read().await - before;
+    assert!((8..OLD_ROWS).contains(&rows), "{rows}");
     cluster.stop().await;
 }
