@@ -271,6 +271,14 @@ funk::declare_mutants! {
     FloorPassesOpenCommit = "floor-passes-open-commit",
     /// The floor stays although the records have new numbers (rule H12).
     FloorOutlivesRecords = "floor-outlives-records",
+    /// A handler that gains a kind gets only its later changes (rule H13).
+    GainedKindNotScanned = "gained-kind-not-scanned",
+    /// A handler that regains a kind keeps the entities that were deleted meanwhile (rule H13).
+    RegainedKindNotReset = "regained-kind-not-reset",
+    /// Stored readers are not reported while the feed is off (rule H14).
+    FeedEndsSilently = "feed-ends-silently",
+    /// A handler that begins again no longer counts as late (rule H14).
+    RepeatedGapsUnreported = "repeated-gaps-unreported",
     /// A partial table that no log has vouched for is kept when entries arrive (rule D12).
     ForeignRowsKept = "foreign-rows-kept",
     /// An update omits the rows that change after they were compared (rule D13).

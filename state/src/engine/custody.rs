@@ -140,6 +140,8 @@ pub(crate) struct Found {
     pub(crate) now_ms: u64,
     /// Whether a fence is lower than after a commit that this node has seen acknowledged.
     pub(crate) lacks_commit: bool,
+    /// Whether a reader of the feed has a stored position.
+    pub(crate) has_readers: bool,
 }
 
 impl Found {
@@ -306,6 +308,7 @@ mod tests {
             leases: [(holder(1), 0)].into(),
             now_ms: 60_000,
             lacks_commit: false,
+            has_readers: false,
         };
         let takes_over = |tenancy: &Tenancy, now| {
             tenancy.decide(&holder(2), None, &[], &found, now) == Decision::TakeOver

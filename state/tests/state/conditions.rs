@@ -19,7 +19,7 @@ pub(crate) async fn await_reason(world: &World, n: u16, name: &str) -> String {
     reason(world, n, name).unwrap()
 }
 
-fn step_clock(world: &World, n: u16, hours: i64) {
+pub(crate) fn step_clock(world: &World, n: u16, hours: i64) {
     let environment = world.nodes[&n].cluster.environment();
     let wanted = environment
         .wall_nanos()

@@ -40,7 +40,8 @@ impl Handler {
         })
     }
 
-    /// Handles only this kind, and those of further calls. A kind that you add later does not begin with its present state.
+    /// Handles only this kind, and those of further calls. A kind that a later release adds begins with its present state, without a reset.
+    /// If the handler has dropped a kind before, it gets a reset instead.
     pub fn kind(mut self, kind: impl Into<String>) -> Self {
         self.0.filter.kinds.push(kind.into());
         self

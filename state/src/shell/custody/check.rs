@@ -1,5 +1,6 @@
 //! One check of the store, and changes of its control record. The decisions are those of [`Tenancy`].
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use super::{CONDITION, Custody, Standing, TAG};
 use crate::engine::custody::{
     ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
 };
-use crate::format::feed::control::SETTING_KEY;
+use crate::format::feed::control::{READER_PREFIX, SETTING_KEY};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{Control, KEY, SHARD, START, Swap};
@@ -105,6 +106,7 @@ pub(super) async fn read(
     for (key, value) in inspection.rows {
         match key.strip_prefix(&KEY[..]) {
             _ if key == SETTING_KEY => feed = Some(decode(&value).ok_or_else(unreadable)?),
+            _ if key.starts_with(READER_PREFIX) => found.has_readers = true,
             Some([]) => found.record = Some(decode(&value).ok_or_else(unreadable)?),
             holder => found
                 .leases
@@ -280,6 +282,7 @@ impl Custody {
         };
         let committed = Vec::from_iter(lock(&self.committed).clone());
         let found = read(control, &committed).await?;
+        self.has_readers.store(found.has_readers, SeqCst);
         if self.node.settings.awaits_restore
             && expected.is_none()
             && found.record.is_none()

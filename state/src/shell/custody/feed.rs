@@ -56,6 +56,10 @@ impl Custody {
         self.is_recording.load(SeqCst)
     }
 
+    pub(crate) fn has_readers(&self) -> bool {
+        self.has_readers.load(SeqCst)
+    }
+
     /// The timeline as of the last check.
     pub(crate) fn timeline(&self) -> Option<Timeline> {
         timeline_of(self.standing.borrow().record()?, &self.node.cluster().ok()?)

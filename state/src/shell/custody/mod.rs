@@ -132,6 +132,8 @@ pub(crate) struct Custody {
     is_suspended: AtomicBool,
     /// A copy for commits. It stays while the store is rejected, because a last batch may still reach it.
     is_recording: AtomicBool,
+    /// Whether the last check has found a position of the feed. So a cluster without any makes no request for them.
+    has_readers: AtomicBool,
     /// Held during a commit, and shared by running timers, so that an operation can wait for them (rule O4).
     pub(super) committing: sync::Mutex<()>,
     pub(super) firing: sync::RwLock<()>,
@@ -155,6 +157,7 @@ impl Custody {
             standing: Default::default(),
             is_suspended: Default::default(),
             is_recording: Default::default(),
+            has_readers: Default::default(),
             committing: Default::default(),
             firing: Default::default(),
             working: Default::default(),

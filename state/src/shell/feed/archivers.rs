@@ -19,13 +19,13 @@ const WARNING_DURATION: Duration = Duration::from_secs(3_600);
 impl Feed {
     pub(super) async fn identity(&self) -> Result<Identity, FeedError> {
         let cluster = self.node.cluster()?.cluster_id();
-        let positions = self.stored_positions().await?.into_values();
+        let readers = self.stored_readers().await?.into_values();
         let first = self.gateway.control()?.positions(START, 2);
         let first = self.ask(first).await?;
         Ok(Identity {
             cluster: cluster.ok_or_else(|| unavailable("the node has not joined a cluster"))?,
             timeline: self.custody.timeline().map(|timeline| timeline.id),
-            positions: positions.map(|position| position.point).collect(),
+            positions: readers.map(|reader| reader.position.point).collect(),
             // A program declares its indexes as soon as it starts.
             has_rows: first.iter().any(|(_, key)| *key != CATALOG_KEY.0),
         })

@@ -10,13 +10,14 @@ use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use tokio::sync::{OnceCell, watch};
 
+use super::coverage::Plan;
 use super::failures::Cause;
+use super::positions::StoredReader;
 use super::{Feed, HOME};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::MAX_HOLD;
 use crate::shell::registry::{ChangeHandler, Registry};
-use crate::types::feed::position::Position;
-use crate::types::feed::{FeedError, Page, Start};
+use crate::types::feed::{FeedError, Page};
 use crate::types::limits::PAGE_TIMEOUT;
 
 const OWNERSHIP_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,6 +54,13 @@ struct HandlerSet<'a> {
     is_ending: watch::Sender<bool>,
     /// Set after the check for a rollback (rule H10). The node notices a later one itself (rule O3).
     checked: OnceCell<()>,
+}
+
+/// A page, and how it changes the handler's rows.
+struct Read {
+    page: Page,
+    old: Option<StoredReader>,
+    new: StoredReader,
 }
 
 /// Any other page only advances the position.
@@ -160,11 +168,9 @@ impl HandlerSet<'_> {
         while let Some(read) = self.unless_ending(self.read(handler, wait)).await {
             wait = Duration::ZERO;
             let handled = async {
-                let (stored, page) = read?;
-                let is_current = page.is_current;
-                self.handle(handler, stored, page)
-                    .await
-                    .map(|()| is_current)
+                let read = read?;
+                let is_current = read.page.is_current;
+                self.handle(handler, read).await.map(|()| is_current)
             };
             match handled.await {
                 Ok(is_current) => {
@@ -184,39 +190,40 @@ impl HandlerSet<'_> {
         }
     }
 
-    /// Returns the stored position, and the page that follows it.
-    async fn read(
-        &self,
-        handler: &ChangeHandler,
-        wait: Duration,
-    ) -> Result<(Option<Position>, Page), FeedError> {
+    /// Reads the page that follows the stored position.
+    async fn read(&self, handler: &ChangeHandler, wait: Duration) -> Result<Read, FeedError> {
         let feed = self.feed;
-        let page = |start| feed.page(start, &handler.filter, wait, self.guard.epoch());
+        let epoch = self.guard.epoch();
         feed.timeline().await?;
         let check = || feed.check_remembered_end();
         self.checked.get_or_try_init(check).await?;
         loop {
             // A suspended copy of a cluster must not rewrite the real outside store.
             feed.custody.until(|standing| !standing.halts_all()).await;
-            let stored = feed.stored_position(&handler.name).await?;
-            let found = match page(stored.clone().map_or(handler.start.clone(), Start::After)).await
+            let old = feed.stored_reader(&handler.name).await?;
+            let plan = Plan::new(old.as_ref(), &handler.filter, &handler.start);
+            let page = match feed
+                .page(plan.start.clone(), &plan.filter, wait, epoch)
+                .await
             {
                 Err(FeedError::Gap(gap)) => {
                     tracing::warn!(node = %feed.node.name(), handler = handler.name, "a handler of changes begins again: {gap}");
                     Page {
                         gap: Some(gap),
-                        ..page(handler.start.clone()).await?
+                        ..feed
+                            .page(handler.start.clone(), &handler.filter, wait, epoch)
+                            .await?
                     }
                 }
                 found => found?,
             };
-            if needs_handler(&found) {
+            if needs_handler(&page) {
                 feed.remember_end().await?;
             }
             // The first read may have missed what the former owner has stored. This one follows a barrier.
-            if feed.stored_position(&handler.name).await? == stored && !feed.custody.is_suspended()
-            {
-                return Ok((stored, found));
+            if feed.stored_reader(&handler.name).await? == old && !feed.custody.is_suspended() {
+                let new = plan.after(&page, feed.node.now_ms());
+                return Ok(Read { page, old, new });
             }
         }
     }
@@ -243,10 +250,8 @@ impl HandlerSet<'_> {
     async fn handle(
         &self,
         handler: &ChangeHandler,
-        stored: Option<Position>,
-        page: Page,
+        Read { page, old, new }: Read,
     ) -> Result<(), Failure> {
-        let position = page.position.clone();
         if needs_handler(&page) {
             let result = self.call(handler, page).await;
             if !mutated(Mutant::FailedPageSkipped) {
@@ -255,7 +260,7 @@ impl HandlerSet<'_> {
         }
         // After a conflict, the next read continues from the position that has won.
         self.feed
-            .replace_position(&handler.name, stored.as_ref(), &position)
+            .replace_reader(&handler.name, old.as_ref(), &new)
             .await
             .map_err(FeedError::from)?;
         Ok(())

@@ -8,11 +8,13 @@
 //! | [`positions`] | stored positions, and their lag |
 //! | [`upkeep`] | begins timelines, trims, and reports conditions |
 //! | [`handlers`] | runs the program's handlers |
+//! | [`coverage`] | follows changes of their kinds, and counts their gaps |
 //! | [`failures`] | remembers why they fail |
 //! | [`rollbacks`] | notices that a database has lost what they have received |
 //! | [`archivers`] | tells an archiver which cluster this is, and reports steps of the clock |
 
 mod archivers;
+mod coverage;
 mod failures;
 mod handlers;
 mod pages;

@@ -7,9 +7,8 @@ use funk::Epoch;
 use super::scan::Scanner;
 use super::{Collected, Feed, PAGE_BYTES, unavailable};
 use crate::mutants::{Mutant, mutated};
-use crate::store::control::START;
 use crate::types::error::Error;
-use crate::types::feed::position::{Position, Progress, ScanCursor};
+use crate::types::feed::position::{Position, Progress};
 use crate::types::feed::{FeedError, Filter, Gap, Page, Start};
 use crate::wire::feed::Records;
 
@@ -46,17 +45,7 @@ impl Feed {
             Start::After(position) => position.clone(),
             Start::Oldest => self.head().await?.oldest.into(),
             Start::Now => self.head().await?.end.into(),
-            Start::State => {
-                let (shard, key) = START;
-                Position {
-                    point: self.head().await?.end,
-                    progress: Progress::Scan(ScanCursor {
-                        shard,
-                        key,
-                        row: None,
-                    }),
-                }
-            }
+            Start::State => Position::before_scan(self.head().await?.end),
         })
     }
 

@@ -6,15 +6,35 @@ use bytes::Bytes;
 
 use super::reads::gap_at;
 use super::{Feed, unavailable};
-use crate::format::feed::control::READER_PREFIX;
+use crate::engine::custody::{decode, encode};
+use crate::format::feed::control::{COVERAGE_PREFIX, Coverage, READER_PREFIX};
 use crate::shell::custody::feed::Timeline;
 use crate::store::Change;
-use crate::store::control::{KEY, SHARD, Swap};
+use crate::store::control::{KEY, Row, SHARD, Swap};
 use crate::store::feed::Bounds;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::feed::position::{Point, Position, Progress};
 use crate::types::feed::{FeedError, Gap, ReaderStatus, Status, check_reader_name};
 use crate::types::limits::MAX_READERS;
+
+/// The rows of one reader.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct StoredReader {
+    pub(super) position: Position,
+    /// `None` for an archiver, and for a handler that only release 0.1.3 has run.
+    pub(super) coverage: Option<Coverage>,
+}
+
+fn coverage_key(name: &str) -> Bytes {
+    [COVERAGE_PREFIX, name.as_bytes()].concat().into()
+}
+
+fn coverage_row(name: &str, coverage: Option<&Coverage>) -> Row {
+    (
+        SHARD,
+        Change::new(coverage_key(name), coverage.map(encode), None),
+    )
+}
 
 fn key_of(name: &str) -> Bytes {
     [READER_PREFIX, name.as_bytes()].concat().into()
@@ -25,9 +45,10 @@ fn conflict() -> FeedError {
 }
 
 impl Feed {
-    pub(super) async fn stored_positions(&self) -> Result<BTreeMap<String, Position>, Error> {
-        let mut positions = BTreeMap::new();
-        for (key, value) in self.ask(self.gateway.control()?.inspect(&[])).await?.rows {
+    pub(super) async fn stored_readers(&self) -> Result<BTreeMap<String, StoredReader>, Error> {
+        let rows = BTreeMap::from_iter(self.ask(self.gateway.control()?.inspect(&[])).await?.rows);
+        let mut readers = BTreeMap::new();
+        for (key, value) in &rows {
             if let Some(name) = key.strip_prefix(READER_PREFIX).map(String::from_utf8_lossy) {
                 let corrupt = |_| {
                     Error::new(
@@ -37,38 +58,41 @@ impl Feed {
                         ),
                     )
                 };
-                let position = String::from_utf8_lossy(&value).parse().map_err(corrupt)?;
-                positions.insert(name.into_owned(), position);
+                let position = String::from_utf8_lossy(value).parse().map_err(corrupt)?;
+                let coverage = rows.get(&coverage_key(&name)).and_then(|row| decode(row));
+                readers.insert(name.into_owned(), StoredReader { position, coverage });
             }
         }
-        Ok(positions)
+        Ok(readers)
     }
 
     /// Fails for a new reader if there are too many.
-    pub(super) async fn stored_position(&self, name: &str) -> Result<Option<Position>, Error> {
+    pub(super) async fn stored_reader(&self, name: &str) -> Result<Option<StoredReader>, Error> {
         check_reader_name(name)?;
-        let mut positions = self.stored_positions().await?;
-        match positions.remove(name) {
-            None if positions.len() >= MAX_READERS => Err(Error::invalid(format!(
+        let mut readers = self.stored_readers().await?;
+        match readers.remove(name) {
+            None if readers.len() >= MAX_READERS => Err(Error::invalid(format!(
                 "the feed has {MAX_READERS} readers already; remove one with `funk state feed --forget`"
             ))),
-            position => Ok(position),
+            reader => Ok(reader),
         }
     }
 
-    /// Returns whether the stored position was still `old`.
-    pub(super) async fn replace_position(
+    /// Returns whether the stored position was still that of `old`.
+    pub(super) async fn replace_reader(
         &self,
         name: &str,
-        old: Option<&Position>,
-        new: &Position,
+        old: Option<&StoredReader>,
+        new: &StoredReader,
     ) -> Result<bool, Error> {
-        let text = |position: &Position| Bytes::from(position.to_string());
+        let text = |reader: &StoredReader| Bytes::from(reader.position.to_string());
+        let coverage = new.coverage.as_ref();
+        let has_changed = old.and_then(|old| old.coverage.as_ref()) != coverage;
         let swap = Swap {
             key: key_of(name),
             old: old.map(text),
             new: text(new),
-            rows: Vec::new(),
+            rows: Vec::from_iter(has_changed.then(|| coverage_row(name, coverage))),
         };
         Ok(old == Some(new) || self.ask(self.gateway.control()?.swap(swap)).await?)
     }
@@ -81,14 +105,16 @@ impl Feed {
             self.confirm(timeline).await?;
             return Err(FeedError::Gap(Gap::NewTimeline));
         }
-        let old = self.stored_position(name).await?;
+        let old = self.stored_reader(name).await?;
         let is_further = old
             .as_ref()
-            .is_some_and(|old| old.point.timeline == point.timeline && old.point >= point);
-        let is_saved = is_further
-            || self
-                .replace_position(name, old.as_ref(), &point.into())
-                .await?;
+            .map(|old| old.position.point)
+            .is_some_and(|old| old.timeline == point.timeline && old >= point);
+        let new = StoredReader {
+            position: point.into(),
+            coverage: None,
+        };
+        let is_saved = is_further || self.replace_reader(name, old.as_ref(), &new).await?;
         is_saved.then_some(()).ok_or_else(conflict)
     }
 
@@ -109,7 +135,10 @@ impl Feed {
             key: KEY,
             old: Some(record.clone()),
             new: record,
-            rows: vec![(SHARD, Change::new(key_of(name), None, None))],
+            rows: vec![
+                (SHARD, Change::new(key_of(name), None, None)),
+                coverage_row(name, None),
+            ],
         };
         self.ask(control.swap(swap))
             .await?
@@ -119,11 +148,13 @@ impl Feed {
 
     pub(super) async fn readers(
         &self,
+        stored: BTreeMap<String, StoredReader>,
         timeline: Timeline,
         bounds: Bounds,
     ) -> Result<Vec<ReaderStatus>, Error> {
         let mut readers = Vec::new();
-        for (name, Position { point, progress }) in self.stored_positions().await? {
+        for (name, reader) in stored {
+            let Position { point, progress } = reader.position;
             let gap = gap_at(point, timeline, bounds);
             let offset = gap.map_or(point.offset, |_| bounds.start.max(timeline.start.offset));
             let unread = self.record_at(offset).await?;
@@ -151,7 +182,9 @@ impl Feed {
                 .await?
                 .map(|record| record.time_ms),
             position: bounds.end.on(timeline.id).into(),
-            readers: self.readers(timeline, bounds).await?,
+            readers: self
+                .readers(self.stored_readers().await?, timeline, bounds)
+                .await?,
         };
         self.confirm(timeline).await?;
         Ok(status)
@@ -162,10 +195,10 @@ impl Feed {
         let timeline = self.timeline().await?;
         let bounds = self.publish().await?;
         let points = self
-            .stored_positions()
+            .stored_readers()
             .await?
             .into_values()
-            .map(|position| position.point);
+            .map(|reader| reader.position.point);
         let needed = points.filter(|point| gap_at(*point, timeline, bounds).is_none());
         let until = needed
             .map(|point| point.offset)

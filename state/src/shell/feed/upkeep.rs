@@ -1,7 +1,8 @@
-//! Switches the feed on and off, trims it, and reports its conditions (rules H4 and H6).
+//! Switches the feed on and off, trims it, and reports its conditions (rules H4, H6 and H14).
 //!
 //! The owner of shard 0 does this. Each step is safe if a former owner takes it at the same time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +11,13 @@ use funk::time::Time;
 use funk::{Cluster, Request, ShardId};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::positions::StoredReader;
 use super::{Feed, HOME, unavailable};
 use crate::format::feed::control::Setting;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::feed::wanted_retention;
 use crate::types::error::Error;
-use crate::types::feed::ReaderStatus;
+use crate::types::feed::{Gap, ReaderStatus};
 use crate::types::limits::MAX_MEMORY_FEED_BYTES;
 use crate::wire::{Call, Mark, Operation, SERVICE, decode_response};
 
@@ -35,11 +37,27 @@ const SHARDS_IN_FLIGHT: usize = 64;
 struct Upkeep {
     unwanted_since: Option<Time>,
     failing_since: Option<Time>,
+    /// Since when this node has seen stored readers without a feed.
+    off_since: Option<Time>,
     readers: Vec<ReaderStatus>,
+    /// The reason of the condition `feed-lag`.
+    lag: Option<String>,
 }
 
-fn describe_lag(readers: &[ReaderStatus], retention_bytes: u64) -> Option<String> {
+fn describe_lag(
+    readers: &[ReaderStatus],
+    stored: &BTreeMap<String, StoredReader>,
+    retention_bytes: u64,
+) -> Option<String> {
+    let has_repeated_gaps = |name: &str| {
+        let coverage = stored.get(name).and_then(|reader| reader.coverage.as_ref());
+        coverage.is_some_and(|coverage| coverage.has_repeated_gaps())
+    };
     let describe = |reader: &ReaderStatus| match reader.gap {
+        _ if has_repeated_gaps(&reader.name) => Some(format!(
+            "{:?} has missed changes repeatedly, so make it faster or raise --feed",
+            reader.name
+        )),
         Some(_) => Some(format!("{:?} has missed changes", reader.name)),
         None if reader.lag_bytes > retention_bytes / 2 => Some(format!(
             "{:?} is behind by more than half of --feed",
@@ -89,8 +107,8 @@ impl Feed {
                 && self.custody.timeline().is_none()
                 && failure.is_none();
             self.set_gauges(&reported, &upkeep.readers);
-            self.warn(&cluster, failure, &upkeep.readers);
             self.expire_clock_step(&cluster);
+            self.warn(&cluster, failure, upkeep.lag.clone());
             drop(cluster);
             environment
                 .sleep(if is_starting {
@@ -111,9 +129,9 @@ impl Feed {
             .retention(cluster, setting, upkeep)
             .filter(|_| is_served)
         else {
-            upkeep.readers.clear();
-            return Ok(());
+            return self.survey_without_feed(is_served, upkeep).await;
         };
+        upkeep.off_since = None;
         let store = self.store()?;
         if setting.is_none() {
             self.gateway.check_feed()?;
@@ -151,7 +169,32 @@ impl Feed {
             )
             .await?;
         }
-        upkeep.readers = self.readers(timeline, bounds).await?;
+        let stored = self.stored_readers().await?;
+        upkeep.readers = self.readers(stored.clone(), timeline, bounds).await?;
+        upkeep.lag = describe_lag(&upkeep.readers, &stored, retention_bytes);
+        Ok(())
+    }
+
+    /// Rule H14: while the feed is off, each stored reader misses all changes. Nothing changes during a restore.
+    async fn survey_without_feed(&self, is_served: bool, upkeep: &mut Upkeep) -> Result<(), Error> {
+        let mut names = Vec::new();
+        if is_served && self.custody.has_readers() && !mutated(Mutant::FeedEndsSilently) {
+            names.extend(self.stored_readers().await?.into_keys());
+        }
+        let now = self.node.environment().now();
+        upkeep.off_since = (!names.is_empty()).then(|| upkeep.off_since.unwrap_or(now));
+        upkeep.lag = upkeep.off_since.map(|_| {
+            format!("the feed is off, so its readers get nothing; start the nodes with --feed, or run `funk state feed --forget NAME` for each of {names:?}")
+        });
+        let lag_ms = now.since(upkeep.off_since.unwrap_or(now)).as_millis() as u64;
+        let late = |name| ReaderStatus {
+            name,
+            lag_bytes: 0,
+            lag_ms,
+            is_scanning: false,
+            gap: Some(Gap::NewTimeline),
+        };
+        upkeep.readers = names.into_iter().map(late).collect();
         Ok(())
     }
 
@@ -252,12 +295,8 @@ impl Feed {
         )
     }
 
-    fn warn(&self, cluster: &Cluster, failure: Option<String>, readers: &[ReaderStatus]) {
+    fn warn(&self, cluster: &Cluster, failure: Option<String>, lag: Option<String>) {
         let of_handler = self.failures.warning();
-        let lag = self
-            .custody
-            .feed_setting()
-            .and_then(|setting| describe_lag(readers, setting.retention_bytes));
         for (name, reason) in [("feed", failure.or(of_handler)), ("feed-lag", lag)] {
             if cluster.set_condition(name, Effect::Warning, reason.clone())
                 && let Some(reason) = reason
@@ -274,7 +313,7 @@ impl Feed {
             const NAME: &str = "funk_feed_lag_seconds";
             let earlier = _earlier.iter().map(|reader| (&reader.name, 0));
             let lags = earlier.chain(_readers.iter().map(|reader| (&reader.name, reader.lag_ms)));
-            for (reader, lag_ms) in std::collections::BTreeMap::from_iter(lags) {
+            for (reader, lag_ms) in BTreeMap::from_iter(lags) {
                 metrics::describe_gauge!(
                     NAME,
                     "Age of the oldest commit that a handler or archiver has not read."

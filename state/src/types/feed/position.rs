@@ -50,6 +50,16 @@ pub struct Position {
     pub(crate) progress: Progress,
 }
 
+impl Position {
+    /// The start of a scan, after which the feed continues at this point (rule H8).
+    pub(crate) fn before_scan(point: Point) -> Self {
+        // No key is empty, so this precedes all rows.
+        let (shard, key, row) = (ShardId(0), Bytes::new(), None);
+        let progress = Progress::Scan(ScanCursor { shard, key, row });
+        Self { point, progress }
+    }
+}
+
 impl From<Point> for Position {
     fn from(point: Point) -> Self {
         let progress = Progress::Changes(0);

@@ -1,4 +1,4 @@
-//! The feed of changes: rules H1 to H10. `postgres/feed.rs` has what only a real database can show.
+//! The feed of changes: rules H1 to H10, H13 and H14. `postgres/feed.rs` has what only a real database can show.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::feed::{Change, Changes, Event, FeedError, Gap, Handler, Page, Start, Value};
-use funk_state::internal::feed::with_discovery;
+use funk_state::internal::feed::{point_of, save, with_discovery};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::conditions::{await_reason, reason};
+use crate::conditions::{await_reason, reason, step_clock};
 use crate::counter::{ms, sleep};
 
 const AMPLE: usize = 16 << 20;
@@ -635,5 +635,119 @@ fn h10_a_handler_has_a_gap_after_a_rollback_while_all_nodes_were_stopped() {
                 .any(|(_, line)| line == RESET)
         })
         .await;
+    });
+}
+
+#[test]
+fn h13_a_handler_that_gains_a_kind_gets_its_present_state() {
+    simulate(async {
+        let (received, kinds) = (
+            Arc::new(Mutex::new(Vec::new())),
+            Arc::new(Mutex::new("room")),
+        );
+        let (shared, declared) = (received.clone(), kinds.clone());
+        let mut world = World::with(move || {
+            let shared = shared.clone();
+            let handler = Handler::new("copy", move |page: Page| {
+                let mut lines = shared.lock().unwrap();
+                lines.extend(page.is_reset.then(|| "reset".to_owned()));
+                let name =
+                    |change: &Change| format!("{} {}", change.kind, change.key.escape_ascii());
+                lines.extend(page.changes.iter().map(name));
+                std::future::ready(Ok(()))
+            });
+            let handler = declared
+                .lock()
+                .unwrap()
+                .split(' ')
+                .fold(handler, Handler::kind);
+            fed().kind(Kind::<u64>::new("cart")).on_changes(handler)
+        })
+        .await;
+        let import_cart = async |world: &World, key: &str| {
+            let line = format!(r#"{{"kind":"cart","key":"{key}","version":1,"state":1}}"#);
+            let cart = serde_json::from_str(&line).unwrap();
+            world.client.import(&cart).await.unwrap();
+        };
+        let take = async |world: &World| {
+            sleep(2_000).await;
+            world.await_handler().await;
+            let mut lines = std::mem::take(&mut *received.lock().unwrap());
+            lines.sort();
+            lines
+        };
+        let deploy = async |world: &mut World, new| {
+            world.stop_all().await;
+            *kinds.lock().unwrap() = new;
+            world.start_all().await;
+        };
+        assert_eq!(take(&world).await, ["reset"]);
+        world.set_value("a", 1).await;
+        import_cart(&world, "old").await;
+        assert_eq!(take(&world).await, ["room a"]);
+
+        deploy(&mut world, "room cart").await;
+        assert_eq!(take(&world).await, ["cart old"]);
+        deploy(&mut world, "cart room").await;
+        world.set_value("b", 1).await;
+        import_cart(&world, "new").await;
+        assert_eq!(take(&world).await, ["cart new", "room b"]);
+
+        // A rollback, during which the copy misses a deletion.
+        deploy(&mut world, "cart").await;
+        world.change("a", async |mut room| room.delete()).await;
+        assert!(take(&world).await.is_empty());
+        deploy(&mut world, "room cart").await;
+        assert_eq!(
+            take(&world).await,
+            ["cart new", "cart old", "reset", "room b"]
+        );
+    });
+}
+
+#[test]
+fn h14_a_stored_reader_is_late_while_the_feed_is_off() {
+    with_feed(rooms, async |world| {
+        let node = &world.nodes[&world.home()].cluster;
+        node.set_tag("funk.feed", Some("1000000")).await.unwrap();
+        sleep(20).await;
+        let end = point_of(&world.client.feed_status().await.unwrap().position);
+        save(&world.client, "archive", end).await.unwrap();
+        node.set_tag("funk.feed", None).await.unwrap();
+        sleep(35_000).await;
+        let lag = || reason(&world, world.home(), "feed-lag");
+        let warning = lag().unwrap();
+        assert!(warning.contains("the feed is off") && warning.contains("archive"));
+        assert_eq!(world.client.forget_reader("archive").await, Ok(true));
+        until(async || lag().is_none()).await;
+    });
+}
+
+#[test]
+fn h14_a_handler_that_begins_again_and_again_stays_reported() {
+    simulate(async {
+        let (mut world, received) = Received::start(|| rooms().feed(100_000)).await;
+        for (value, is_reported) in [("big = 13", false), ("big = 26", true)] {
+            received.fails.store(true, Relaxed);
+            world.churn(13).await;
+            sleep(2_500).await;
+            received.fails.store(false, Relaxed);
+            received
+                .expect(&world, &["reset after Some(Trimmed)", value])
+                .await;
+            sleep(2_500).await;
+            assert_eq!(
+                reason(&world, world.home(), "feed-lag").is_some(),
+                is_reported
+            );
+        }
+        world.stop(world.home()).await;
+        world.await_handler().await;
+        let warning = await_reason(&world, world.home(), "feed-lag").await;
+        assert!(warning.contains("repeatedly"), "{warning}");
+        for node in world.nodes.keys() {
+            step_clock(&world, *node, 1);
+        }
+        until(async || reason(&world, world.home(), "feed-lag").is_none()).await;
     });
 }
