@@ -1,7 +1,8 @@
 //! The directory that keeps the nodes' state between runs.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -82,7 +83,7 @@ impl DataDir {
 }
 
 async fn lock(path: &Path) -> io::Result<File> {
-    fs::create_dir_all(path)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     // Otherwise it would hide the user's own files.
     if fs::read_dir(path)?.next().is_none() {
         fs::write(path.join(".gitignore"), "*\n")?;

@@ -186,8 +186,12 @@ impl Drop for Entry {
     }
 }
 
+/// A new file is private, because paths may contain keys.
 fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).open(path)
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.append(true).create(true).open(path)
 }
 
 /// A file that follows its path, so that it can be rotated by renaming.

@@ -67,6 +67,8 @@ fn requests_pass_through_tls_and_a_unix_socket_and_are_logged() {
             "--upstream unix:{socket} --http-cert {certificate} --http-key {key} --access-log {log} --replace-forwarded"
         );
         let inner = Single::start(&scratch, &[], &flags);
+        let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&log).unwrap());
+        assert_eq!(mode & 0o077, 0);
         let flags = format!(
             "--upstream https://{} --upstream-ca {certificate}",
             inner.http
