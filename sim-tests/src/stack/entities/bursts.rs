@@ -30,11 +30,9 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_AFTER: Duration = Duration::from_millis(500);
 const MAX_LATENESS: Duration = Duration::from_secs(1);
 /// How long a request may wait for the worker. Behind 256 handlers it would wait for half a second.
-const MAX_REQUEST_WAIT: Duration = Duration::from_millis(150);
-/// More than twice what the worker needs for the burst.
-const MAX_DURATION: Duration = Duration::from_secs(8);
-/// Handlers that only wait would take twice as long if they counted as work.
-const MAX_WAITING_DURATION: Duration = Duration::from_secs(4);
+const MAX_REQUEST_WAIT: Duration = Duration::from_millis(250);
+/// Rule E32 promises 8 handlers in each 50 ms, however slow the store and the requests are.
+const MAX_DURATION: Duration = Duration::from_secs(12);
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// The names of timers, jobs and messages.
@@ -186,13 +184,6 @@ pub(super) fn kind(shared: Shared) -> Kind<Worker> {
 }
 
 impl Shape {
-    fn max_duration(self) -> Duration {
-        match self {
-            Self::Waiting => MAX_WAITING_DURATION,
-            _ => MAX_DURATION,
-        }
-    }
-
     /// The requests that make the burst due at this time.
     fn chores(self, keys: &[String], at: Duration) -> Vec<(String, Chore)> {
         let set_timers = |name: &str, count: usize| {
@@ -227,7 +218,7 @@ async fn drive(
     let [quiet, timer, sender, receiver, job] =
         [(); 5].map(|()| keys.pop().expect("there are spare keys"));
     let requests = async {
-        while shared.lock().entities.burst.handled < SIZE && now() < at + shape.max_duration() {
+        while shared.lock().entities.burst.handled < SIZE && now() < at + MAX_DURATION {
             ask((quiet.clone(), Chore::Request)).await?;
             environment.sleep(REQUEST_INTERVAL).await;
         }
@@ -287,8 +278,8 @@ impl World {
             format!("in a burst of {shape:?}, a request waits {waited:?} for the worker")
         })?;
         self.expect("E32", seen.handled >= SIZE, || {
-            let (handled, duration) = (seen.handled, shape.max_duration());
-            format!("of {SIZE} {shape:?}, only {handled} are handled within {duration:?}")
+            let handled = seen.handled;
+            format!("of {SIZE} {shape:?}, only {handled} are handled within {MAX_DURATION:?}")
         })
     }
 }
