@@ -6,11 +6,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::{Node, Status};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, MemberKind};
-use crate::types::limits::MAX_REASON_BYTES;
 use crate::types::tags::{HOOKS_TAG, VERSION_TAG};
 
 struct Failure {
-    reason: String,
     /// The committed map at that time.
     map: LogIndex,
     /// The application versions that the rollout had yet to replace.
@@ -40,6 +38,8 @@ fn other_versions(status: &Status) -> impl Iterator<Item = Option<String>> {
 
 impl Node {
     /// Records how a hook has ended. A service that reports for itself passes no name.
+    ///
+    /// The caller logs the error. No condition quotes it, because it may be secret.
     pub(crate) fn report_hook(&self, service: &str, hook: &'static str, outcome: Result<(), &str>) {
         let (map, key) = (self.routes.load().map.index(), (service.to_owned(), hook));
         let mut failures = self.failed_hooks.lock();
@@ -47,9 +47,8 @@ impl Node {
             // Success with one shard says nothing about another of the same move.
             Ok(()) => failures.retain(|failed, failure| *failed != key || failure.map >= map),
             Err(_) if mutated(Mutant::FailedHookIgnored) => {}
-            Err(reason) => {
+            Err(_) => {
                 let failure = Failure {
-                    reason: reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned(),
                     map,
                     versions: other_versions(&self.status.load()).collect(),
                 };
@@ -61,12 +60,11 @@ impl Node {
     /// Why this node's own hooks stall a rollout.
     pub(crate) fn hook_failure(&self, status: &Status) -> Option<String> {
         let failures = self.failed_hooks.lock();
-        let ((_, hook), failure) = failures.iter().find(|(_, failure)| {
+        let ((_, hook), _) = failures.iter().find(|(_, failure)| {
             other_versions(status).any(|version| failure.versions.contains(&version))
         })?;
-        let reason = &failure.reason;
         Some(format!(
-            "the rollout stalls, because the {hook} hook of {} has failed; roll back, or fix the cause and restart that node: {reason}",
+            "the rollout stalls, because the {hook} hook of {} has failed; roll back, or fix the cause and restart that node, whose log has the error",
             self.instance.node
         ))
     }

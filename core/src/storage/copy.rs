@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::wal::disk::{Disk, LOCK_FILE};
 use crate::wal::files::{Files, STEP_BYTES, Space};
-use crate::wal::volume;
+use crate::wal::{private, volume};
 
 /// The smallest hole that common file systems have.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -25,7 +25,7 @@ pub(super) fn copy(
     backup: &Path,
     entities: Entities,
 ) -> io::Result<()> {
-    fs::create_dir(backup)?;
+    private::create_dir(backup)?;
     fill(files, dir, backup, entities).inspect_err(|_| {
         // A partial backup could be mistaken for a complete one.
         let _ = fs::remove_dir_all(backup);
@@ -110,8 +110,8 @@ fn shares_volume(_: &Path, _: &Path) -> io::Result<bool> {
 
 /// Copies a file durably. Blocks of zeros become holes, whereas `fs::copy` fills holes.
 fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
-    let (source, mut target) = (File::open(from)?, File::create_new(to)?);
-    target.set_permissions(source.metadata()?.permissions())?;
+    let source = File::open(from)?;
+    let mut target = private::file().write(true).create_new(true).open(to)?;
     let (mut step, mut offset) = (Vec::new(), 0);
     while (&source).take(STEP_BYTES).read_to_end(&mut step)? > 0 {
         let is_zero = |block: &[u8]| *block == [0; BLOCK_BYTES][..block.len()];

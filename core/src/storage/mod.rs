@@ -89,6 +89,7 @@ impl Storage {
     }
 
     /// Keeps the log in a directory, which is created if it does not exist. Each node needs one of its own.
+    /// Only the process's user can read a new directory and new files.
     ///
     /// The node acknowledges an entry only once it is durable. A node that restarts with the same name and directory is the
     /// same raft member.
@@ -175,6 +176,12 @@ impl Storage {
         cluster: &ClusterName,
         node: &NodeId,
     ) -> Opened {
+        if let Medium::Files(Location::Dir(dir)) = self.medium.clone() {
+            let is_exposed = move || wal::private::is_exposed(&dir).then_some(dir);
+            if let Some(Some(dir)) = environment.blocking(is_exposed).await {
+                tracing::warn!(%node, dir = %dir.display(), "all users of this machine can read the data directory; make it private with `chmod 700`");
+            }
+        }
         self.prepare(environment, cluster, node, durable::open)
             .await
     }

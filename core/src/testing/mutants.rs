@@ -318,6 +318,8 @@ declare_mutants! {
     OutageMovesShards = "outage-moves-shards",
     /// A write of the log may take any time (rule M20).
     HungDiskUnnoticed = "hung-disk-unnoticed",
+    /// The umask decides who can read a data directory.
+    FilesFollowUmask = "files-follow-umask",
     /// An idle log is never synced (rule M20).
     IdleDiskUnprobed = "idle-disk-unprobed",
     /// A leader whose disk hangs keeps leading (rule M20).

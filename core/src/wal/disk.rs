@@ -5,6 +5,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use super::files::{File, Files, Lock, STEP_BYTES};
+use super::private;
 
 /// The file that is locked while the directory is in use. It is not removed on unlock.
 pub const LOCK_FILE: &str = "lock";
@@ -16,13 +17,13 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Opens the directory, creating it and its parents if necessary.
+    /// Opens the directory, creating it and its parents if necessary. Only their owner can read those that are new.
     pub fn create(dir: &Path) -> io::Result<Self> {
         let parent = dir.parent().filter(|parent| *parent != Path::new(""));
         if let Some(parent) = parent.filter(|parent| !parent.exists()) {
             Self::create(parent)?;
         }
-        match fs::create_dir(dir) {
+        match private::create_dir(dir) {
             Ok(()) => sync_directory(parent.unwrap_or(Path::new(".")))?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
             Err(error) => return Err(error),
@@ -65,7 +66,7 @@ impl Files for Disk {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn File>> {
-        let mut options = OpenOptions::new();
+        let mut options = private::file();
         let options = options.read(true).write(true).create(true).truncate(true);
         let file = options.open(self.path(name))?;
         Ok(Box::new(DiskFile(file)))
@@ -95,7 +96,7 @@ impl Files for Disk {
     }
 
     fn lock(&self) -> io::Result<Option<Box<dyn Lock>>> {
-        let mut options = OpenOptions::new();
+        let mut options = private::file();
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(self.path(LOCK_FILE))?;
         match file.try_lock() {

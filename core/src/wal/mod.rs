@@ -21,6 +21,7 @@ pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub(crate) mod inspection;
 pub(crate) mod memory;
+pub(crate) mod private;
 pub(crate) mod record;
 pub(crate) mod segments;
 pub mod sim_disk;

@@ -186,6 +186,13 @@ impl Cluster {
         self.node().set_condition(name, effect, reason)
     }
 
+    /// When the latest preparation of a planned move of this shard ends, or has ended (rule T1).
+    ///
+    /// The owner learns of a move when the next owner asks for the bulk. So this needs a service that transfers state.
+    pub fn departure(&self, owned: crate::OwnedShard) -> Option<crate::time::Time> {
+        self.node().moves.departure(owned)
+    }
+
     /// Records how a hook has ended whose failure a service cannot return, so that a rollout stalls (rule M22).
     pub fn report_hook(&self, hook: &'static str, outcome: Result<(), &str>) {
         self.node().report_hook("", hook, outcome);

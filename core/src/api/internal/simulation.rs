@@ -62,7 +62,10 @@ impl Cluster {
         let (node, map) = (self.node_id(), self.shard_map());
         let mut shards = (0..map.shards()).map(ShardId);
         if let Some(reason) = self.node().unacquired.any_reason() {
-            Some(format!("{node} cannot acquire its shards: {reason}"))
+            Some(format!(
+                "{node} cannot acquire its shards: {}",
+                reason.details
+            ))
         } else if let Some(shard) = shards.find(|shard| map.owner(*shard).is_none()) {
             Some(format!("shard {shard} has no owner"))
         } else {

@@ -143,7 +143,8 @@ impl Driver {
             unacquirable.filter(|_| !mutated(Mutant::FailingHookKeepsShards))
         {
             (checks.is_acquire_failing, checks.empty_since) = (true, None);
-            let cause = node.unacquired.reason(shard).unwrap_or_default();
+            let cause = node.unacquired.reason(shard);
+            let cause = cause.as_ref().map_or("", |cause| &cause.summary);
             let reason = format!("the node can acquire none of its shards: {cause}");
             node.set_condition(ACQUIRE, Effect::NotReady, Some(reason));
             return;

@@ -12,6 +12,7 @@ use crate::api::service::OwnedShard;
 use crate::engine::Input;
 use crate::node::Node;
 use crate::node::moves::{Arrivals, deliver};
+use crate::node::unacquired::Failure;
 use crate::telemetry::map_history::Phase;
 use crate::transport::BoxFuture;
 use crate::types::ids::{Epoch, ShardId};
@@ -340,9 +341,12 @@ async fn make_ready(
         let hook = AssertUnwindSafe(hook).catch_unwind();
         let (named, reason) = match node.environment.timeout(timeout, hook).await {
             Some(Ok(Ok(()))) => break,
-            Some(Ok(Err(error))) => (error.shards, error.reason),
-            Some(Err(_)) => (Vec::new(), "it panicked".to_owned()),
-            None => (Vec::new(), format!("it took longer than {timeout:?}")),
+            Some(Ok(Err(error))) => (error.shards, Failure::Returned(error.reason)),
+            Some(Err(_)) => (Vec::new(), Failure::Aborted("it panicked".to_owned())),
+            None => (
+                Vec::new(),
+                Failure::Aborted(format!("it took longer than {timeout:?}")),
+            ),
         };
         let named: BTreeSet<ShardId> = named.into_iter().collect();
         let (mut failed, mut left): (Vec<_>, Vec<_>) = shards
@@ -351,7 +355,7 @@ async fn make_ready(
         if failed.is_empty() || attempt == MAX_ACQUIRE_ATTEMPTS {
             failed.append(&mut left);
         }
-        tracing::debug!(node = %node.instance, %service, %reason, shards = failed.len(), "an acquire hook failed");
+        tracing::debug!(node = %node.instance, %service, ?reason, shards = failed.len(), "an acquire hook failed");
         let failed = failed.iter().map(|owned| owned.shard);
         node.unacquired.record(failed, service, &reason);
         shards = left;

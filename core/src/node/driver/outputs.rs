@@ -200,7 +200,7 @@ fn log(node: &Node, event: &Event) {
                 && let Some(reason) = node.unacquired.reason_to_log(*shard)
             {
                 tracing::warn!(
-                    node = %node.instance, %shard, %epoch, %reason,
+                    node = %node.instance, %shard, %epoch, reason = %reason.details,
                     "a shard could not be acquired; further failures for this reason are not logged"
                 );
             }

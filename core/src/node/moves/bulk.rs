@@ -50,10 +50,18 @@ pub(super) async fn serve(
     shards: Vec<(ShardId, Epoch)>,
     mut stream: Stream,
 ) -> Result<(), Error> {
+    let prepare_timeout = node.moves.prepare_timeout;
+    let until = node.environment.now() + prepare_timeout;
+    // Only shards that exist, so that a peer cannot make the table grow.
+    let count = node.routes.load().map.shards();
+    let departing = shards.iter().filter(|(shard, _)| shard.0 < count);
+    let departing = departing.map(|&(shard, epoch)| (shard, (epoch, until)));
+    node.moves.departures().extend(departing);
     let mut pace = Pace::of_bulk(node);
     for (shard, epoch) in shards {
         let export = export_bulk(node, service, OwnedShard { shard, epoch });
-        let bulk = node.environment.timeout(STREAM_DEADLINE, export).await;
+        let timeout = STREAM_DEADLINE.max(prepare_timeout);
+        let bulk = node.environment.timeout(timeout, export).await;
         stream::write_part(node, &mut stream, bulk.ok_or("it timed out")?, &mut pace).await?;
     }
     stream::finish(node, stream).await

@@ -30,6 +30,7 @@ use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES};
 use crate::types::moves::{ExportRequest, Exported, GainedShard, OwnedShard, Transferred};
 use crate::types::settings::Settings;
+use crate::types::time::Time;
 use crate::types::timing::Timing;
 use crate::wire::decode;
 use ledger::Ledger;
@@ -54,6 +55,8 @@ pub(crate) struct Moves {
     /// The configured timing, which does not adapt.
     timing: Timing,
     prepare_timeout: Duration,
+    /// For each shard whose bulk a next owner has asked for: its epoch here, and when that preparation ends at the latest.
+    departures: Mutex<BTreeMap<ShardId, (Epoch, Time)>>,
 }
 
 /// The current state that came with gained shards, by shard and service.
@@ -77,6 +80,7 @@ impl Moves {
             memory: Arc::new(Semaphore::new(MAX_TRANSFER_BYTES)),
             timing: settings.timing.clone(),
             prepare_timeout: settings.prepare_timeout,
+            departures: Mutex::default(),
         }
     }
 
@@ -92,6 +96,18 @@ impl Moves {
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn departures(&self) -> MutexGuard<'_, BTreeMap<ShardId, (Epoch, Time)>> {
+        self.departures
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// When the latest preparation of a planned move of this shard ends, or has ended.
+    pub(crate) fn departure(&self, owned: OwnedShard) -> Option<Time> {
+        let (epoch, until) = *self.departures().get(&owned.shard)?;
+        (epoch == owned.epoch).then_some(until)
     }
 
     fn update(&self, change: impl FnOnce(&mut Ledger)) {

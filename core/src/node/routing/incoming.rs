@@ -156,7 +156,7 @@ async fn enter(
 
 /// Why this node cannot acquire the shard, worded as what the call is waiting for.
 pub(super) fn acquire_failure(node: &Node, shard: ShardId) -> Option<String> {
-    let reason = node.unacquired.reason(shard)?;
+    let reason = &node.unacquired.reason(shard)?.summary;
     Some(format!("shard {shard} {ACQUIRE_FAILS}: {reason}"))
 }
 

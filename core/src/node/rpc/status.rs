@@ -148,7 +148,7 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
         let cause = node
             .unacquired
             .any_reason()
-            .map(|cause| format!(": {cause}"));
+            .map(|cause| format!(": {}", cause.summary));
         let reason = format!(
             "{} does not serve all its shards yet{}",
             node.instance.node,
