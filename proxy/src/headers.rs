@@ -33,6 +33,7 @@ const RESERVED: &[&str] = &[
     "held",
     "id",
     "job",
+    "job-version",
     "key",
     "kind",
     "mark",
@@ -46,6 +47,7 @@ const RESERVED: &[&str] = &[
     "step",
     "steps",
     "timer",
+    "tries",
     "value",
 ];
 

@@ -13,6 +13,10 @@ funk::declare_mutants! {
     OutcomePrecedesCommit = "outcome-precedes-commit",
     /// A proxy that stops does not wait for the saves of its WebSockets (rule E31).
     LeavesBeforeSaves = "leaves-before-saves",
+    /// The changes of a try that has failed are committed (rule W13).
+    FailedTryCommits = "failed-try-commits",
+    /// A try commits changes although what it has read is outdated (rule W13).
+    OutdatedTryCommits = "outdated-try-commits",
     /// Timers, messages and jobs may take all workers of the program (rule Q6).
     BackgroundTakesAllWorkers = "background-takes-all-workers",
     /// A probe that waits behind requests fails (rule Q7).

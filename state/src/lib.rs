@@ -85,7 +85,9 @@ pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
 pub use api::feed;
 pub use api::index::Index;
-pub use api::job::errors::StepError;
+pub use api::job::errors::{StepError, StepTimeout};
+pub use api::job::options::{StepOptions, StepTry};
+pub use api::job::unread::UnreadSignal;
 pub use api::job::waits::{Named, Race};
 pub use api::job::{Job, cloned};
 pub use api::kind::{BoxError, EntityState, Kind, Rejected};
@@ -100,6 +102,7 @@ pub use operator::backup;
 pub use operator::compaction;
 pub use operator::export::{Exported, ExportedTerm, FailingTimer};
 pub use operator::import;
+pub use operator::job_notes::{FailedJob, UnreadSignals};
 pub use operator::jobs::JobStatus;
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
 pub use operator::rejected::RejectedMessage;
@@ -113,7 +116,7 @@ pub use types::index_status::{IndexState, IndexStatus, SkippedEntity};
 pub use types::items::Items;
 pub use types::limits;
 pub use types::position::{Entry, Position, Start};
-pub use types::retry::{GiveUp, JobOutcome, RetryPolicy};
+pub use types::retry::{GiveUp, JobOutcome, Retry, RetryPolicy};
 pub use types::term::{Term, ToTerm};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.

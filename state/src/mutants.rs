@@ -171,6 +171,26 @@ funk::declare_mutants! {
     ReplaySkipsErrors = "replay-skips-errors",
     /// An attempt takes the rows that it has not read for missing (rule W12).
     UnreadStepsMissing = "unread-steps-missing",
+    /// A start replaces a job that compensates for its failure (rule W14).
+    StartDropsCompensation = "start-drops-compensation",
+    /// A job whose policy has run out ends without being kept (rule W14).
+    ExhaustedJobVanishes = "exhausted-job-vanishes",
+    /// A job that has given up is kept, although it may have undone steps (rule W14).
+    GivenUpJobKept = "given-up-job-kept",
+    /// The steps of a resumed job get new ids (rule W14).
+    ResumedJobGetsNewSeed = "resumed-job-gets-new-seed",
+    /// A resumed job gets the error that has ended it again (rule W14).
+    FinalErrorStays = "final-error-stays",
+    /// Nobody learns that a job has left signals unread (rule W15).
+    UnreadSignalUnreported = "unread-signal-unreported",
+    /// A job ends although an event has come with `ensure_job` after its last wait (rule W15).
+    LateEventStranded = "late-event-stranded",
+    /// A signal wakes a job only if its earlier code has waited for it (rule W16).
+    NewSignalWakesNobody = "new-signal-wakes-nobody",
+    /// The version under which a job began is not stored (rule W16).
+    JobVersionForgotten = "job-version-forgotten",
+    /// A planned move does not wait for running steps (rule W17).
+    MoveCutsStepsOff = "move-cuts-steps-off",
     /// A batch leaves out the deletion of an inbox that the store has (rule E37).
     StoredInboxStays = "stored-inbox-stays",
     /// An entity is left out of an index without a row that records the omission (rule X5).

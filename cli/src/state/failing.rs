@@ -1,15 +1,12 @@
-//! `funk state timers`, `messages` and `jobs`: the background work that waits or keeps failing.
+//! `funk state timers` and `messages`: the background work that waits or keeps failing.
 
-use funk::runtime::Environment;
-use funk_state::{Error, FailingMessage, FailingTimer, JobStatus, WaitingMessages};
+use funk_state::{Error, FailingMessage, FailingTimer, WaitingMessages};
 
 use super::kind_and_key;
 use super::shards::Item;
 use crate::failure::Failure;
 
-/// The end of a wait without a timeout.
-const NEVER_MS: u64 = i64::MAX as u64;
-const UNKNOWN_ERROR: &str = "unknown until its next attempt";
+pub(super) const UNKNOWN_ERROR: &str = "unknown until its next attempt";
 
 impl Item for FailingTimer {
     fn text(&self) -> String {
@@ -21,33 +18,6 @@ impl Item for FailingTimer {
             self.failures,
             error
         )
-    }
-}
-
-impl Item for JobStatus {
-    fn text(&self) -> String {
-        let mut text = format!("{} {:?} ", kind_and_key(&self.entity), self.job);
-        if let Some(reason) = &self.failure {
-            text += &format!("has failed for good with {reason:?}, and its handler ");
-        }
-        text += &match (&self.signal, &self.sleep, &self.step) {
-            (Some(signal), ..) => format!("waits for the signal {signal:?}"),
-            (_, Some(sleep), _) => format!("sleeps in {sleep:?}"),
-            (.., Some(step)) if self.running => format!("runs the step {step:?}"),
-            (.., Some(step)) => format!("waits to retry the step {step:?}"),
-            _ if self.running => "runs".to_owned(),
-            _ => "waits".to_owned(),
-        };
-        let now_ms = Environment::current().wall_nanos() / 1_000_000;
-        if (now_ms + 1_000..NEVER_MS).contains(&self.due_ms) && !self.running {
-            text += &format!(" ({} s left)", (self.due_ms - now_ms) / 1_000);
-        }
-        if self.failures == 0 && self.last_error.is_none() {
-            return text;
-        }
-        let error = self.last_error.as_deref().unwrap_or(UNKNOWN_ERROR);
-        let failures = self.failures;
-        format!("{text}, and has failed {failures} times: {error}")
     }
 }
 

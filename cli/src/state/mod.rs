@@ -10,6 +10,8 @@ mod failing;
 mod import;
 mod indexes;
 mod input;
+mod job_repairs;
+mod jobs;
 mod rejected;
 mod shards;
 mod temporary;
@@ -25,6 +27,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 use connection::Connection;
+use job_repairs::Repair;
 use rejected::Action;
 use shards::{Shards, items};
 
@@ -155,13 +158,15 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Print the jobs that run, wait or fail, with their step and their last error
+    /// Print the jobs that run, wait, fail or are kept, with their step and their last error
     Jobs {
         /// Print only those of one entity: the name of its kind
         #[arg(requires = "key")]
         kind: Option<String>,
         /// The key of that entity
         key: Option<String>,
+        #[command(flatten)]
+        filter: jobs::Filter,
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
@@ -187,15 +192,19 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Retry the first message of an entity's inbox at once, or one of its jobs
+    /// Retry the first message of an entity's inbox at once, or with --job one of its jobs, or all jobs that match
+    ///
+    /// The results of a job's steps stay. A job that has failed for good and is kept is resumed.
     Retry {
-        /// Name of its kind
-        kind: String,
+        /// Name of the entity's kind
+        #[arg(requires = "key", required_unless_present_any = ["state", "failed"])]
+        kind: Option<String>,
         /// Its key
-        key: String,
-        /// Retry this job instead; the results of its steps stay
-        #[arg(long, value_name = "NAME")]
-        job: Option<String>,
+        key: Option<String>,
+        #[command(flatten)]
+        filter: jobs::Filter,
+        #[command(flatten)]
+        bulk: job_repairs::Bulk,
         #[command(flatten)]
         connection: Connection,
     },
@@ -214,18 +223,20 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Cancel a job of an entity, and delete its steps
+    /// Cancel a job of an entity, or all jobs that match, and delete their steps
     Cancel {
         /// First run the program's handler of failed jobs, which can undo the steps
         #[arg(long)]
         compensate: bool,
-        /// Name of its kind
-        kind: String,
+        /// Name of the entity's kind
+        #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed"])]
+        kind: Option<String>,
         /// Its key
-        key: String,
-        /// Name of the job
-        #[arg(long, value_name = "NAME")]
-        job: String,
+        key: Option<String>,
+        #[command(flatten)]
+        filter: jobs::Filter,
+        #[command(flatten)]
+        bulk: job_repairs::Bulk,
         #[command(flatten)]
         connection: Connection,
     },
@@ -426,18 +437,14 @@ async fn execute(
         Command::Jobs {
             kind: Some(kind),
             key: Some(key),
+            filter,
             json,
             ..
         } => {
-            all.print_one(kind, *json, items(entities.jobs_of(kind, key.clone())))
+            all.print_one(kind, *json, filter.select_of(entities, kind, key))
                 .await
         }
-        Command::Jobs { json, .. } => {
-            all.print(None, *json, |entities, shard, _| {
-                items(entities.jobs(shard))
-            })
-            .await
-        }
+        Command::Jobs { filter, json, .. } => filter.print(all, *json).await,
         Command::Messages {
             rejected: true,
             kind: Some(kind),
@@ -492,34 +499,52 @@ async fn execute(
             .await
         }
         Command::Retry {
-            kind,
-            key,
-            job: Some(job),
+            kind: Some(kind),
+            key: Some(key),
+            filter,
             ..
-        } => failing::job_repaired(
-            entities.retry_job(kind, key.clone(), job).await,
-            "the job is retried now",
-        ),
+        } => match &filter.job {
+            Some(job) => failing::job_repaired(
+                entities.retry_job(kind, key.clone(), job).await,
+                "the job is retried now",
+            ),
+            None => failing::repaired(
+                entities.retry_message(kind, key.clone()).await,
+                "the message is retried now",
+            ),
+        },
+        Command::Retry { filter, bulk, .. } => bulk.run(all, filter, Repair::Retry).await,
         Command::Cancel {
-            kind,
-            key,
-            job,
-            compensate: true,
+            kind: Some(kind),
+            key: Some(key),
+            filter: jobs::Filter { job: Some(job), .. },
+            compensate,
             ..
-        } => failing::job_repaired(
-            entities
-                .abort_job(kind, key.clone(), job, "an operator has cancelled the job")
-                .await,
-            "the job was cancelled, and the handler of its failure runs; see `funk state jobs`",
-        ),
-        Command::Cancel { kind, key, job, .. } => failing::job_repaired(
-            entities.cancel_job(kind, key.clone(), job).await,
-            "the job was cancelled",
-        ),
-        Command::Retry { kind, key, .. } => failing::repaired(
-            entities.retry_message(kind, key.clone()).await,
-            "the message is retried now",
-        ),
+        } => match compensate {
+            true => failing::job_repaired(
+                entities
+                    .abort_job(kind, key.clone(), job, job_repairs::ABORT_REASON)
+                    .await,
+                "the job was cancelled, and the handler of its failure runs; see `funk state jobs`",
+            ),
+            false => failing::job_repaired(
+                entities.cancel_job(kind, key.clone(), job).await,
+                "the job was cancelled",
+            ),
+        },
+        Command::Cancel {
+            filter,
+            bulk,
+            compensate,
+            ..
+        } => {
+            let repair = if *compensate {
+                Repair::Compensate
+            } else {
+                Repair::Cancel
+            };
+            bulk.run(all, filter, repair).await
+        }
         Command::Discard {
             kind,
             key,
@@ -562,9 +587,13 @@ async fn execute(
     };
     // Only after a failure, because a kind that has no entities may still have messages or indexes.
     if let Err(failure) = &result
-        && let Command::Retry { kind, .. }
+        && let Command::Retry {
+            kind: Some(kind), ..
+        }
         | Command::Resend { kind, .. }
-        | Command::Cancel { kind, .. }
+        | Command::Cancel {
+            kind: Some(kind), ..
+        }
         | Command::Discard { kind, .. }
         | Command::DropIndex { kind, .. } = command
         && let Err(unknown) = entities.check_kind(kind, shards).await

@@ -18,7 +18,7 @@ use super::rejections::{is_rejection, notice};
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{ATTEMPT, FAILURE, JOB, PLANNED, REPLAY, STEPS, TIMER};
+use super::{ATTEMPT, FAILURE, JOB, JOB_VERSION, PLANNED, REPLAY, STEPS, TIMER, TRIES};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::routing::Delivery;
@@ -149,7 +149,12 @@ impl Program {
                 .insert(PLANNED, seconds.parse().expect("it is a number"));
         }
         if job.as_ref().is_some_and(|job| job.has_workflows) {
-            request.headers_mut().insert(STEPS, 2.into());
+            let headers = request.headers_mut();
+            headers.insert(STEPS, 2.into());
+            headers.insert(TRIES, HeaderValue::from_static("true"));
+        }
+        if let Some(version) = job.as_ref().and_then(|job| job.version) {
+            request.headers_mut().insert(JOB_VERSION, version.into());
         }
         if job.as_ref().is_some_and(|job| job.has_replay()) {
             request
@@ -226,13 +231,18 @@ impl Program {
         }
         // Locking removes a timer, and any commit consumes a message.
         let has_begun_wait = session.has_begun_wait;
+        if is_job {
+            let held = session.hold_own_branch().await;
+            held.map_err(|fault| fault.text)?;
+        }
         let blob = session.lock().await.map_err(|fault| fault.text)?;
         if let Some(job) = job.as_ref().filter(|job| !blob.has_changed_job(&job.name)) {
             if has_begun_wait {
                 fails(Failed::Excusably);
                 return Err(LOST_WAIT.to_owned());
             }
-            blob.cancel_job(&job.name);
+            let ended = blob.finish_job(job).await;
+            ended.map_err(|error| job.excuse(error).to_string())?;
         }
         // Unless the handler has set it again.
         let ended = match &work {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::operation::{Change, Read};
 use super::reply::{Reply, with_body};
-use super::trace::{self, Trace};
+use super::trace::Trace;
 use crate::upstream::own_headers::ESCAPED;
 
 pub(super) fn map(name: &str) -> Map<Bytes> {
@@ -86,15 +86,7 @@ pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<R
             notifies,
         } => blob.send(&kind, &key, trace.wrap(&kind, message), delay, notifies),
         Change::Expiry(at) => blob.set_expiry(at),
-        Change::EnsureJob(name, _) if blob.has_job(&name) => {}
-        Change::StartJob(name, policy) | Change::EnsureJob(name, policy) => {
-            blob.start_job(&name, policy);
-            trace.store(blob, &trace::job(&name))?
-        }
-        Change::CancelJob(name) => {
-            blob.cancel_job(&name);
-            Trace::default().store(blob, &trace::job(&name))?
-        }
+        Change::Job(..) => unreachable!("it needs reads, so `steps::change_job` applies it"),
     }
     blob.check().map(|()| reply)
 }

@@ -66,6 +66,16 @@ impl Fault {
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
+    pub(super) fn outdated() -> Self {
+        let text = "what this transaction has read was changed before its commit, so its changes are discarded; \
+                    in steps that run in parallel or for long, change the entity with update_once";
+        Self::new(StatusCode::CONFLICT, 10, text)
+    }
+
+    pub(super) fn unknown_step() -> Self {
+        Self::invalid("`funk-step` must be the id of a step that has begun at this URL")
+    }
+
     pub(super) fn newer(stored: u64, written: u64) -> Self {
         let text = format!(
             "the value has version {stored}, and cannot be replaced by version {written}; complete the rollout of the newer program"

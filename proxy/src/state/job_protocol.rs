@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use funk_state::RetryPolicy;
-use funk_state::internal::blob::{Awaited, Source, StoredError};
+use funk_state::internal::blob::{Awaited, IfUnread, Plan, Signal, Source, StoredError};
 use funk_state::limits::MAX_FAILURE_BYTES;
+use funk_state::{Retry, RetryPolicy};
 
 use super::fault::Fault;
 use super::operation::{JobOrder, Operation, Step};
 use super::query::{Query, TIME_USAGE, duration, name};
 
-const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, PUT or DELETE on URL/steps/NAME/error, PUT on URL/result, or POST on \
+const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, PUT or DELETE on URL/steps/NAME/error, PUT on URL/result, URL/keep or URL/version, or POST on \
                           URL/waits/NAME, URL/sleeps/NAME, URL/events/NAME, URL/races/NAME, URL/replay, URL/suspend or URL/fail";
 const ORDER_USAGE: &str = "expected PUT on URL/jobs/JOB/signals/NAME, or POST on URL/jobs/JOB/events/NAME, URL/jobs/JOB/unread, \
-                           URL/jobs/JOB/abort or URL/jobs/JOB/skip";
+                           URL/jobs/JOB/abort, URL/jobs/JOB/resume or URL/jobs/JOB/skip";
 
 fn reason(body: &[u8]) -> Result<String, Fault> {
     match String::from_utf8_lossy(body.trim_ascii()) {
@@ -22,15 +22,46 @@ fn reason(body: &[u8]) -> Result<String, Fault> {
     }
 }
 
-/// A request below `URL/jobs/JOB`. The path begins with the job.
-pub(super) fn order(method: &str, path: &str, body: Vec<u8>) -> Result<Operation, Fault> {
+fn signal(
+    source: Source,
+    query: &mut Query<'_>,
+    body: Vec<u8>,
+    has_inbox: bool,
+) -> Result<JobOrder, Fault> {
+    let if_unread = match query.raw("unread") {
+        None => None,
+        Some("report") => Some(IfUnread::Report),
+        Some("hand_back") if has_inbox => Some(IfUnread::HandBack),
+        Some("hand_back") => {
+            return Err(Fault::invalid(
+                "`unread=hand_back` needs `funk proxy --inbox PATH`",
+            ));
+        }
+        Some(_) => return Err(Fault::invalid("`unread` must be `hand_back` or `report`")),
+    };
+    Ok(JobOrder::Signal(Signal {
+        source,
+        value: body.into(),
+        if_unread,
+    }))
+}
+
+/// A request below `URL/jobs/JOB`. The path begins with the job. `has_inbox` says whether the entity can get messages.
+pub(super) fn order(
+    method: &str,
+    path: &str,
+    query: &mut Query<'_>,
+    body: Vec<u8>,
+    has_inbox: bool,
+) -> Result<Operation, Fault> {
     let segments = Vec::from_iter(path.split('/'));
     let order = match (method, &segments[1..]) {
-        ("PUT", ["signals", signal]) => {
-            JobOrder::Signal(Source::Signal(name(signal)?), body.into())
-        }
-        ("POST", ["events", event]) => JobOrder::Signal(Source::Event(name(event)?), body.into()),
-        ("POST", ["unread"]) => JobOrder::TakeUnread,
+        ("PUT", ["signals", own]) => signal(Source::Signal(name(own)?), query, body, has_inbox)?,
+        ("POST", ["events", own]) => signal(Source::Event(name(own)?), query, body, has_inbox)?,
+        ("POST", ["unread"]) => JobOrder::TakeUnread {
+            only_next: has_inbox && query.parse("next")? == Some(true),
+        },
+        ("POST", ["resume"]) => JobOrder::Resume,
         ("POST", ["abort"]) => JobOrder::Abort(reason(&body)?),
         ("POST", ["skip"]) => JobOrder::SkipWait(None),
         ("POST", ["skip", wait]) => JobOrder::SkipWait(Some(name(wait)?)),
@@ -60,6 +91,7 @@ pub(super) fn step(
         ("POST", ["steps", step]) if body.is_empty() => Step::Begin {
             name: name(step)?,
             reports_errors: query.parse("errors")? == Some(true),
+            has_tries: query.parse("tries")? == Some(true),
         },
         ("PUT", ["steps", step]) => Step::Finish(name(step)?, body.into()),
         ("PUT", ["steps", step, "error"]) => {
@@ -71,15 +103,18 @@ pub(super) fn step(
                 data,
                 is_final: false,
             });
-            let has_policy = !query.is_empty();
-            Step::Fail(
-                name(step)?,
-                error,
-                has_policy.then_some(retry_policy(&mut query)?.unwrap_or_default()),
-            )
+            Step::Fail(name(step)?, error, plan(&mut query)?)
         }
         ("DELETE", ["steps", step, "error"]) => Step::Unhandled(name(step)?),
         ("PUT", ["result"]) => Step::SetResult(body.into()),
+        ("PUT", ["keep"]) => Step::Keep {
+            if_exhausted: query.parse("exhausted")? == Some(true),
+        },
+        ("PUT", ["version"]) => {
+            let text = str::from_utf8(body.trim_ascii()).unwrap_or_default();
+            let version = text.parse().ok().filter(|version| *version > 0);
+            Step::Version(version.ok_or_else(|| Fault::invalid("a version is a number from 1"))?)
+        }
         ("POST", ["fail"]) => Step::GiveUp(reason(&body)?),
         _ => return Err(Fault::invalid(STEP_USAGE)),
     };
@@ -133,6 +168,26 @@ fn sources(body: &[u8]) -> Result<Vec<Source>, Fault> {
         }
     }
     Ok(sources)
+}
+
+/// What is to follow a failed try. Without any parameter, the step is not retried by itself.
+fn plan(query: &mut Query<'_>) -> Result<Option<Plan>, Fault> {
+    if query.is_empty() {
+        return Ok(None);
+    }
+    let delay = query.raw("delay").map(duration);
+    let retry = match (query.parse("retry")?, delay) {
+        (Some(false), None) => Retry::Stop,
+        (Some(true) | None, None) => Retry::Backoff,
+        (Some(true) | None, Some(Some(delay))) => Retry::After(delay),
+        _ => {
+            return Err(Fault::invalid(
+                "`delay` must be seconds, and cannot come with `retry=false`",
+            ));
+        }
+    };
+    let policy = retry_policy(query)?.unwrap_or_default();
+    Ok(Some(Plan { policy, retry }))
 }
 
 /// The policy that the parameters name, unless it is the default.

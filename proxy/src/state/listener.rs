@@ -86,7 +86,7 @@ async fn respond(
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     // These are no part of a transaction, and do not hold up its operations.
     match (parts.method.as_str(), path, token) {
-        ("GET", "/outcome" | "/wait" | "/find" | "/end" | "/result", _)
+        ("GET", "/outcome" | "/wait" | "/find" | "/end" | "/result" | "/due", _)
         | (_, "/schedule", _)
         | ("POST", "/call", _)
             if is_over_limit =>
@@ -148,6 +148,10 @@ async fn respond(
         session.closed().await;
         return gone();
     }
+    if parts.method == Method::GET && path == "/due" {
+        let due = Box::pin(waits::due(&session, query)).await;
+        return due.map_or_else(failure, Reply::into_response);
+    }
     let is_submit = is_post && path == "/submit";
     let is_batch = is_submit || (is_post && target == "/batch");
     let operation = match read(
@@ -171,7 +175,13 @@ async fn respond(
                 .await
                 .unwrap_or_else(failure);
         }
-        operation => call(&session, operation).await,
+        operation => match parts.headers.get("funk-step") {
+            Some(id) => {
+                let id = String::from_utf8_lossy(id.as_bytes()).into_owned();
+                call(&session, Operation::InStep(id, Box::new(operation))).await
+            }
+            None => call(&session, operation).await,
+        },
     };
     result.map_or_else(gone, |result| {
         result.map_or_else(failure, Reply::into_response)

@@ -102,6 +102,10 @@ const ATTEMPT: HeaderName = HeaderName::from_static("funk-attempt");
 const PLANNED: HeaderName = HeaderName::from_static("funk-planned");
 /// Request header of a job: 2 once all nodes store the errors of steps, and have races.
 const STEPS: HeaderName = HeaderName::from_static("funk-steps");
+/// Request header of a job whose steps may have transactions of their own (rule W13).
+const TRIES: HeaderName = HeaderName::from_static("funk-tries");
+/// Request header of a job that has begun: the version of its code at that time.
+const JOB_VERSION: HeaderName = HeaderName::from_static("funk-job-version");
 /// Request header of a job whose earlier attempts have stored something.
 const REPLAY: HeaderName = HeaderName::from_static("funk-replay");
 /// Request header: the name of the job that is to run.

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_state::internal::blob::{Awaited, KindName, Source, StoredError};
-use funk_state::{Items, Repeat, RetryPolicy};
+use funk_state::internal::blob::{Awaited, JobChange, KindName, Plan, Signal, StoredError};
+use funk_state::{Items, Repeat};
 
 use super::fault::Fault;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Operation {
     Get,
     Put(Vec<u8>),
@@ -38,6 +38,10 @@ pub(super) enum Operation {
     Calling(KindName, Bytes, Option<String>),
     /// The program is about to follow a log of this entity.
     Following(KindName, Bytes),
+    /// The program is about to wait until something of its job is due.
+    AwaitingDue,
+    /// An operation or a batch of the try of the step with this id.
+    InStep(String, Box<Operation>),
     Batch(Vec<Operation>),
     /// A batch whose replies the program does not get.
     Submit(Vec<Operation>),
@@ -75,13 +79,65 @@ impl Operation {
             Change(change) => matches!(change, self::Change::Append(..)),
             Put(_) | Delete | SetTimer(..) | RepeatTimer(..) | CancelTimer(_) | Snapshot(_)
             | Commit | Rollback | Pending(_) | KeepOutcome | Calling(..) | Following(..)
-            | Batch(_) | Submit(_) | Fail(_) => false,
+            | AwaitingDue | InStep(..) | Batch(_) | Submit(_) | Fail(_) => false,
+        }
+    }
+
+    /// Whether it ends the transaction with a commit, unless it leaves a wait to the job's response.
+    pub(super) fn commits(&self) -> bool {
+        match self {
+            Self::Step(step) => step.commits(),
+            other => matches!(other, Self::Commit),
+        }
+    }
+
+    /// Whether it reads, changes or commits the transaction.
+    pub(super) fn uses_transaction(&self) -> bool {
+        match self {
+            Self::Step(step) => step.needs_lock(),
+            other => other.needs_lock() || other.commits(),
+        }
+    }
+
+    /// Whether it only reads or changes the transaction, so that a journal can repeat it (rule W13).
+    pub(super) fn is_repeatable(&self) -> bool {
+        match self {
+            Self::Step(step) => self.is_change() || matches!(step, Step::Get(_) | Step::GetId(_)),
+            other => other.needs_lock(),
+        }
+    }
+
+    pub(super) fn is_change(&self) -> bool {
+        use Operation::*;
+        match self {
+            Step(step) => matches!(step, self::Step::SetResult(_) | self::Step::Keep { .. }),
+            Put(_) | Delete | SetTimer(..) | RepeatTimer(..) | CancelTimer(_) | Change(_)
+            | Job(..) => true,
+            _ => false,
+        }
+    }
+
+    /// About the size of the values that it has.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Put(value) => value.len(),
+            Self::Change(Change::Row(_, item, value)) => {
+                item.len() + value.as_ref().map_or(0, Bytes::len)
+            }
+            Self::Change(Change::Terms(_, TermChange::Derive(_, Ok(terms)))) => {
+                terms.iter().map(Bytes::len).sum()
+            }
+            Self::Read(Read::Row(_, item)) => item.len(),
+            Self::Change(Change::Append(_, value) | Change::Send { message: value, .. })
+            | Self::Job(_, JobOrder::Signal(Signal { value, .. }))
+            | Self::Step(Step::SetResult(value)) => value.len(),
+            _ => 0,
         }
     }
 }
 
 /// Each with the name of its collection.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Read {
     Row(String, Vec<u8>),
     Rows(String, Items, usize),
@@ -90,7 +146,7 @@ pub(super) enum Read {
 }
 
 /// What needs all nodes to have collections.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Change {
     Row(String, Vec<u8>, Option<Bytes>),
     ClearMap(String),
@@ -108,13 +164,10 @@ pub(super) enum Change {
         notifies: bool,
     },
     Expiry(Option<Duration>),
-    StartJob(String, Option<RetryPolicy>),
-    /// Starts a job unless it is running.
-    EnsureJob(String, Option<RetryPolicy>),
-    CancelJob(String),
+    Job(String, JobChange),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum TermChange {
     Add(Bytes),
     Remove(Bytes),
@@ -124,10 +177,14 @@ pub(super) enum TermChange {
 }
 
 /// What any transaction can ask of a job, with a reply.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum JobOrder {
-    Signal(Source, Bytes),
-    TakeUnread,
+    Signal(Signal<Bytes>),
+    TakeUnread {
+        /// Whether it comes from the handler of unread signals.
+        only_next: bool,
+    },
+    Resume,
     /// With the reason.
     Abort(String),
     /// With the name of the wait or step, if it must be that one.
@@ -135,7 +192,7 @@ pub(super) enum JobOrder {
 }
 
 /// What only a job can do, most with the name of a step.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Step {
     Get(String),
     GetId(String),
@@ -144,9 +201,11 @@ pub(super) enum Step {
     Begin {
         name: String,
         reports_errors: bool,
+        /// Whether the program wants the number of the try, and a transaction for it.
+        has_tries: bool,
     },
     Finish(String, Bytes),
-    Fail(String, Option<StoredError>, Option<RetryPolicy>),
+    Fail(String, Option<StoredError>, Option<Plan>),
     /// The step's error ends the attempt.
     Unhandled(String),
     Wait {
@@ -162,11 +221,20 @@ pub(super) enum Step {
     AbandonWait,
     Suspend,
     SetResult(Bytes),
+    Keep {
+        if_exhausted: bool,
+    },
+    /// The version in which the program has this job.
+    Version(u32),
     /// With the reason.
     GiveUp(String),
 }
 
 impl Step {
+    pub(super) fn needs_lock(&self) -> bool {
+        !matches!(self, Self::Version(_))
+    }
+
     /// Whether it ends the transaction, unless it leaves a wait to the job's response.
     pub(super) fn commits(&self) -> bool {
         matches!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_state::internal::blob::KindName;
+use funk_state::internal::blob::{JobChange, KindName};
 use funk_state::limits::{MAX_TERMS, MIN_TIMER_INTERVAL};
 use funk_state::{Items, Repeat};
 use percent_encoding::{percent_decode, percent_decode_str};
@@ -135,7 +135,7 @@ impl Handlers {
             (
                 _,
                 "steps" | "waits" | "sleeps" | "events" | "races" | "suspend" | "result" | "fail"
-                | "replay",
+                | "replay" | "keep" | "version",
                 _,
             ) => Operation::Step(step(method, path, query, body, now)?),
             ("PUT", "expiry", None) => {
@@ -150,7 +150,7 @@ impl Handlers {
                     ("GET", "expiry", None) => Operation::GetExpiry,
                     ("GET", "jobs", Some(job)) => Operation::GetJob(name(job)?),
                     ("PUT" | "POST", "jobs", Some(rest)) if rest.contains('/') => {
-                        order(method, rest, body)?
+                        order(method, rest, &mut query, body, self.notices)?
                     }
                     ("GET", "snapshot", rest) => {
                         Operation::Snapshot(rest.map(|path| read(path, &mut query)).transpose()?)
@@ -218,12 +218,13 @@ impl Handlers {
                     body.is_empty(),
                     "a job has no body; store its input in the same transaction",
                 )?;
-                match query.parse("replace")? {
-                    Some(false) => Change::EnsureJob(name(job)?, retry_policy(query)?),
-                    _ => Change::StartJob(name(job)?, retry_policy(query)?),
-                }
+                let change = match query.parse("replace")? {
+                    Some(false) => JobChange::Ensure(retry_policy(query)?),
+                    _ => JobChange::Start(retry_policy(query)?),
+                };
+                Change::Job(name(job)?, change)
             }
-            ("DELETE", ["jobs", job]) => Change::CancelJob(name(job)?),
+            ("DELETE", ["jobs", job]) => Change::Job(name(job)?, JobChange::Cancel),
             _ => return Err(Fault::invalid(USAGE)),
         })
     }

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::Position;
-use funk_state::internal::blob::{Begun, BlobRef, Calling, Cause};
+use funk_state::internal::blob::{Attempt, Begun, BlobRef, Calling, Cause};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::percent_encode;
@@ -23,10 +23,12 @@ pub(super) enum Reply {
     /// Another success than 200 and 204, with its text.
     Status(StatusCode, String),
     Batch(Vec<Reply>),
-    /// The caller, its mark as waiting if it holds the lock, and why it runs. The program sees neither this nor the next.
+    /// The caller, its mark as waiting if it holds the lock, and why it runs. The program sees neither this nor the following.
     Calling(BlobRef, Trace, Option<Calling>, Option<Arc<Cause>>),
     /// When the program has last seen the entity whose log it follows.
     Seen(Begun),
+    /// The attempt of the session's job, if it has one.
+    Attempt(Option<Arc<Attempt>>),
 }
 
 /// Adds a value to a JSON object.
@@ -54,7 +56,9 @@ impl Reply {
 
     fn in_batch(&self) -> Value {
         match self {
-            Self::Done | Self::Calling(..) | Self::Seen(_) => json!({"status": 204}),
+            Self::Done | Self::Calling(..) | Self::Seen(_) | Self::Attempt(_) => {
+                json!({"status": 204})
+            }
             Self::Appended(position) => json!({"status": 204, "id": position.to_string()}),
             Self::Value(None) => json!({"status": 404}),
             Self::Value(Some(value)) => with_body(json!({"status": 200}), value),
@@ -68,7 +72,7 @@ impl Reply {
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
         match self {
-            Self::Done | Self::Calling(..) | Self::Seen(_) => {
+            Self::Done | Self::Calling(..) | Self::Seen(_) | Self::Attempt(_) => {
                 StatusCode::NO_CONTENT.into_response()
             }
             Self::Appended(position) => {

@@ -3,12 +3,15 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::Error;
-use funk_state::internal::blob::{self, Attempt, Awaited, Blob, Outcomes, Waited};
+use funk_state::internal::blob::{
+    self, Attempt, Awaited, Blob, Caller, JobChange, Outcomes, Waited,
+};
 use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::operation::{JobOrder, Step};
 use super::reply::{Reply, with_body};
+use super::trace::{self, Trace};
 
 /// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.
 const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
@@ -32,14 +35,32 @@ fn page(outcomes: &Outcomes<Bytes>) -> Reply {
     ))
 }
 
+/// Starts, ensures or cancels a job. A job that is started gets the trace of the request.
+pub(super) async fn change_job(
+    blob: &mut Blob,
+    job: &str,
+    change: JobChange,
+    trace: &Trace,
+) -> Result<Reply, Error> {
+    let was_running = blob.has_job(job);
+    blob.change_job(job, change).await?;
+    match change {
+        JobChange::Ensure(_) if was_running => {}
+        JobChange::Start(_) | JobChange::Ensure(_) => trace.store(blob, &trace::job(job))?,
+        JobChange::Cancel => Trace::default().store(blob, &trace::job(job))?,
+    }
+    blob.check().map(|()| Reply::Done)
+}
+
 impl JobOrder {
     pub(super) async fn apply(self, blob: &mut Blob, job: &str) -> Result<Reply, Error> {
         let is_accepted = match self {
-            Self::Signal(source, value) => blob.signal(job, source, value).await?,
+            Self::Signal(signal) => blob.signal(job, signal).await?,
+            Self::Resume => blob.resume_job(job).await?,
             Self::Abort(reason) => blob.abort_job(job, &reason).await?,
             Self::SkipWait(name) => blob.skip_wait(job, name.as_deref()).await?,
-            Self::TakeUnread => {
-                let taken = blob.take_unread(job).await?;
+            Self::TakeUnread { only_next } => {
+                let taken = blob.take_unread(job, only_next).await?;
                 let signals = taken
                     .iter()
                     .map(|(name, value)| with_body(json!({"name": name}), value));
@@ -57,7 +78,13 @@ impl JobOrder {
 }
 
 impl Step {
-    pub(super) async fn apply(self, blob: &mut Blob, job: &Attempt) -> Result<Reply, Error> {
+    /// `is_in_try` says whether it comes from the running try of a step.
+    pub(super) async fn apply(
+        self,
+        blob: &mut Blob,
+        job: &Attempt,
+        is_in_try: bool,
+    ) -> Result<Reply, Error> {
         match self {
             Self::Get(name) => return Ok(Reply::Value(blob.step_result(job, &name).await?)),
             Self::GetId(name) => {
@@ -69,10 +96,19 @@ impl Step {
             Self::Begin {
                 name,
                 reports_errors,
+                has_tries,
             } => {
-                return Ok(match blob.begin_step(job, &name, reports_errors).await? {
+                let caller = match (reports_errors, is_in_try) {
+                    (false, _) => Caller::Plain,
+                    (true, false) => Caller::Job,
+                    (true, true) => Caller::Urgent,
+                };
+                return Ok(match blob.begin_step(job, &name, caller).await? {
                     blob::Step::Done(result) => Reply::Value(Some(result)),
-                    blob::Step::New(id) => Reply::Status(StatusCode::CREATED, id),
+                    blob::Step::New(id, number) if has_tries => {
+                        Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
+                    }
+                    blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
                     blob::Step::Failed(error) => {
                         Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
                     }
@@ -80,8 +116,8 @@ impl Step {
                 });
             }
             Self::Finish(name, result) => blob.finish_step(job, &name, result).await?,
-            Self::Fail(name, error, policy) => {
-                if blob.fail_step(job, &name, error, policy).await? {
+            Self::Fail(name, error, plan) => {
+                if blob.fail_step(job, &name, error, plan).await? {
                     return Ok(PENDING);
                 }
             }
@@ -117,6 +153,8 @@ impl Step {
             Self::AbandonWait => job.abandon_wait(),
             Self::Suspend => return job.suspend().map(|()| SUSPENDED),
             Self::SetResult(result) => blob.set_result(job, result).await?,
+            Self::Keep { if_exhausted } => blob.keep_steps(job, if_exhausted).await?,
+            Self::Version(_) => unreachable!("it takes no lock"),
             Self::GiveUp(reason) => job.give_up(reason),
         }
         Ok(Reply::Done)

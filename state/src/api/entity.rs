@@ -25,8 +25,10 @@ use crate::format::record::State;
 use crate::format::steps::Source;
 use crate::shell::execution::{Encode, Execution};
 use crate::shell::transaction::access::{Read, Reader, Write, Writer};
+use crate::shell::transaction::changes::JobChange;
 use crate::shell::transaction::draft::Draft;
 use crate::shell::transaction::steps::Steps;
+use crate::shell::transaction::steps::signals::Signal;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
 
@@ -282,33 +284,48 @@ impl<T: EntityState> Entity<T> {
 
     /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
     ///
-    /// A job that starts itself anew keeps the signals and events that it has not consumed.
+    /// A job that starts itself anew keeps the signals and events that it has not consumed. If the [handler of a failure](crate::Kind::on_job_failed)
+    /// is running, the new job starts when that has ended. The steps of a [kept](Self::resume_job) job are discarded.
     pub fn start_job(&mut self, name: &str) {
-        self.writer().start_job(name, None);
+        self.writer().change_job(name, JobChange::Start(None));
     }
 
     /// Starts a job as [`start_job`](Self::start_job) does, with a policy for its retries.
     pub fn start_job_with(&mut self, name: &str, policy: RetryPolicy) {
-        self.writer().start_job(name, Some(policy));
+        self.writer()
+            .change_job(name, JobChange::Start(Some(policy)));
     }
 
-    /// Starts a job unless it is running.
+    /// Starts a job unless it is running. If the handler of its failure is running, the job starts when that has ended.
     pub fn ensure_job(&mut self, name: &str) {
-        if !self.has_job(name) {
-            self.start_job(name);
-        }
+        self.writer().change_job(name, JobChange::Ensure(None));
     }
 
     /// Starts a job with a policy for its retries, unless it is running.
     pub fn ensure_job_with(&mut self, name: &str, policy: RetryPolicy) {
-        if !self.has_job(name) {
-            self.start_job_with(name, policy);
-        }
+        self.writer()
+            .change_job(name, JobChange::Ensure(Some(policy)));
     }
 
     /// Cancels a job, which can then commit nothing more, and deletes its steps. Returns whether there was one.
+    ///
+    /// It also discards the steps of a job that is [kept](Self::resume_job), which does not count as one.
     pub fn cancel_job(&mut self, name: &str) -> bool {
-        self.writer().end_job(name)
+        let had_job = self.has_job(name);
+        self.writer().change_job(name, JobChange::Cancel);
+        had_job
+    }
+
+    /// Lets a job run again that has failed for good, and whose steps are kept. Returns `false` if there is no such job.
+    ///
+    /// It repeats no stored step, and all steps keep their ids. A job is kept if a policy has run out and its kind has no
+    /// [handler of failures](crate::Kind::on_job_failed), or if that handler has called [`keep_steps`](crate::Job::keep_steps).
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    pub async fn resume_job(&mut self, name: &str) -> Result<bool, Error> {
+        self.steps().resume_job(name).await
     }
 
     /// Sends one of this entity's jobs a value, which its [`wait_for`](crate::Job::wait_for) with this name returns, now or later.
@@ -325,10 +342,8 @@ impl<T: EntityState> Entity<T> {
         name: &str,
         value: &V,
     ) -> Result<bool, Error> {
-        let value = to_json(value, VERSION)?;
-        self.steps()
-            .signal(job, Source::Signal(name.to_owned()), value)
-            .await
+        let signal = self.signal(Source::Signal(name.to_owned()), value)?;
+        self.steps().signal(job, signal).await
     }
 
     /// Adds an event to those that a job of this entity takes in order, with [`next_event`](crate::Job::next_event).
@@ -344,10 +359,21 @@ impl<T: EntityState> Entity<T> {
         name: &str,
         value: &V,
     ) -> Result<bool, Error> {
-        let value = to_json(value, VERSION)?;
-        self.steps()
-            .signal(job, Source::Event(name.to_owned()), value)
-            .await
+        let event = self.signal(Source::Event(name.to_owned()), value)?;
+        self.steps().signal(job, event).await
+    }
+
+    fn signal<V: Serialize + DeserializeOwned>(
+        &self,
+        source: Source,
+        value: &V,
+    ) -> Result<Signal<State>, Error> {
+        let (kind, _) = self.draft.key().as_entity().unwrap_or_default();
+        Ok(Signal {
+            source,
+            value: to_json(value, VERSION)?,
+            if_unread: self.execution.shell.kinds.if_unread.get(kind).copied(),
+        })
     }
 
     /// Removes and returns the signals and events that jobs of this name had not consumed when they ended or were replaced.
@@ -384,7 +410,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
-        self.draft.content.head().jobs.contains_key(name)
+        self.draft.has_job(name)
     }
 
     /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.

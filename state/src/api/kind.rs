@@ -19,13 +19,15 @@ use crate::api::entity::Entity;
 use crate::api::index::{Derivations, Index};
 use crate::api::job::Job;
 use crate::api::job::handlers::Jobs;
+use crate::api::job::unread::{self, UnreadSignal};
 use crate::api::repeat::Repeat;
 use crate::api::snapshot::Snapshot;
 use crate::format::json::{self, Problem};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::format::steps::IfUnread;
 use crate::shell::execution::Returned;
 use crate::shell::registry::{
-    Fire, Handle, Handled, Handler, OnRejected, Registered, Registry, Schedule, Schema,
+    Fire, Handle, Handled, Handler, OnRejected, OnUnread, Registered, Registry, Schedule, Schema,
 };
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
@@ -96,6 +98,7 @@ pub struct Kind<T> {
     rejections: BTreeMap<&'static str, Box<OnRejected>>,
     fire: Option<Box<Fire>>,
     jobs: Jobs<T>,
+    unread: Option<Box<OnUnread>>,
     schedules: Vec<Schedule>,
     published: Vec<String>,
     state: PhantomData<fn() -> T>,
@@ -126,6 +129,7 @@ impl<T: EntityState> Kind<T> {
             schema: Schema::new(name),
             indexes: Derivations::new(),
             jobs: Jobs::new(),
+            unread: None,
             schedules: Vec::new(),
             published: Vec::new(),
             handlers: Vec::new(),
@@ -337,7 +341,7 @@ impl<T: EntityState> Kind<T> {
     /// Continues a job that has failed for good: by [`GiveUp`](crate::GiveUp), in its last attempt, or by [`Entity::abort_job`]. The handler gets the reason.
     ///
     /// It can find out which steps have [begun](Job::begun), read their [results](Job::result), and take further steps to compensate. It is retried without end, and
-    /// the job ends when it returns `Ok`. Without this handler, such a job just ends.
+    /// the job ends when it returns `Ok`. Without this handler, a job whose policy has run out is [kept](Entity::resume_job), and any other just ends.
     pub fn on_job_failed<F>(
         mut self,
         handler: impl Fn(Job<T>, String) -> F + Send + Sync + 'static,
@@ -349,6 +353,45 @@ impl<T: EntityState> Kind<T> {
             let reason = job.failure().unwrap_or_default();
             Box::pin(handler(job, reason))
         }));
+        self
+    }
+
+    /// Gets each signal and event that a job has accepted, and has ended without reading. Refund a late payment here, for example.
+    ///
+    /// The handler is a transaction, which also removes the signal. It runs as that of a durable message does: once, and again after an error.
+    /// It gets only the signals that were sent while the kind had such a handler. For others, use [`Entity::take_unread_signals`].
+    pub fn on_unread<F>(
+        mut self,
+        handler: impl Fn(Entity<T>, UnreadSignal) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        self.unread = Some(unread::erase(handler));
+        self
+    }
+
+    /// Makes the mistakes of this kind's jobs show at once, in tests and in production alike. Set it for every new kind.
+    ///
+    /// - A job gets the stored copy of a step's error in its first attempt too. So it cannot take another path in a later one.
+    ///   To downcast an error, [register](Self::step_error) its type.
+    /// - Unless the kind has [`on_unread`](Self::on_unread), a signal that stays unread raises a condition, and fails a simulation test.
+    pub fn strict_jobs(mut self) -> Self {
+        self.jobs.is_strict = true;
+        self
+    }
+
+    /// Sets the version of the code of the jobs with this name, which is 1 by default. Raise it when a change needs to tell old jobs from new ones.
+    ///
+    /// [`Job::version`] is the one under which a job began, and [`StepOptions::migrate`](crate::StepOptions::migrate) converts older results.
+    /// A program leaves a job alone that a later version has begun or continued.
+    ///
+    /// # Panics
+    ///
+    /// If the version is 0.
+    pub fn job_version(mut self, name: &str, version: u32) -> Self {
+        assert!(version != BYTES_VERSION, "versions start at 1");
+        self.jobs.versions.insert(name.to_owned(), version);
         self
     }
 
@@ -569,6 +612,14 @@ impl Registry {
                 "two handlers take a message called {message:?}; give one type another `Message::name`"
             );
         }
+        let if_unread = match &kind.unread {
+            Some(_) => Some(IfUnread::HandBack),
+            None => kind.jobs.is_strict.then_some(IfUnread::Report),
+        };
+        self.if_unread
+            .extend(if_unread.map(|wish| (name.clone(), wish)));
+        self.unread
+            .insert(name.clone(), kind.unread.unwrap_or_else(unread::ignore));
         self.jobs
             .insert(name.clone(), kind.jobs.erase(name.clone()));
         self.rejections.insert(name.clone(), kind.rejections);

@@ -33,7 +33,7 @@ pub(super) struct Unsaved {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Notice {
     None,
-    /// The entity's logs or jobs have changed.
+    /// The entity's logs or jobs have changed, or a job has got a signal.
     Changed,
     Deleted,
 }

@@ -7,7 +7,7 @@ use funk::ShardId;
 
 use super::rows::Edits;
 use super::{Hold, Reset, Shard};
-use crate::format::head::Terms;
+use crate::format::head::{Head, Terms};
 use crate::format::index::{Catalog, EXPLICIT, IndexId, LISTING, SHARD, STALE, SharedCatalog};
 use crate::format::record::{Content, RecordKey};
 use crate::mutants::{Mutant, mutated};
@@ -35,6 +35,21 @@ fn rows(kind: &str, key: &[u8], content: &Content) -> BTreeSet<Bytes> {
         rows.extend(own.terms.iter().map(|term| id.row(term, key)));
     }
     rows
+}
+
+/// The rows of notes about jobs that differ between two heads (rules W14 and W15).
+fn note_deliveries(entity: &RecordKey, old: &Head, new: &Head) -> Vec<(ShardId, Change)> {
+    let has_changed = old.kept != new.kept || old.left != new.left;
+    let Some((kind, key)) = has_changed.then(|| entity.as_entity()).flatten() else {
+        return Vec::new();
+    };
+    let (before, after) = (old.note_rows(kind, &key), new.note_rows(kind, &key));
+    let removed = before.keys().filter(|row| !after.contains_key(*row));
+    let removed = removed.map(|row| delivery(row.clone(), None));
+    let written = after.iter();
+    let written = written.filter(|(row, value)| before.get(*row) != Some(value));
+    let written = written.map(|(row, value)| delivery(row.clone(), Some(value.clone())));
+    removed.chain(written).collect()
 }
 
 impl Catalog {
@@ -73,7 +88,7 @@ impl Catalog {
         new: &Content,
     ) -> Vec<(ShardId, Change)> {
         let is_listed_alike = listed(old) == listed(new);
-        let mut deliveries = Vec::new();
+        let mut deliveries = note_deliveries(entity, old.head(), new.head());
         if is_listed_alike && old.head().indexes == new.head().indexes {
             return deliveries;
         }

@@ -8,9 +8,10 @@ use funk::ShardId;
 
 use super::write::change;
 use super::{Hold, Reset, Shard};
-use crate::format::head::Head;
+use crate::format::head::{Collection, Head};
 use crate::format::keys::{Owner, successor};
 use crate::format::record::{Record, RecordKey, Timer};
+use crate::format::steps::is_job_map;
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::store::scan::Scan;
@@ -46,6 +47,8 @@ pub(crate) struct Edits {
     pub(super) terms: Vec<(ShardId, Change)>,
     /// Whether it has deleted the entity, even if it then creates another with that key (rule E24).
     pub(crate) deletes_entity: bool,
+    /// Whether it has sent a job a signal, of which a running attempt must learn (rule W8).
+    pub(crate) has_signal: bool,
     /// An upper bound of their size in a commit.
     pub(super) bytes: usize,
     /// A lower bound of the space that deleted and replaced rows take. Measured only while the store is full (rule E26).
@@ -170,6 +173,18 @@ fn shorten(range: &mut Range<Bytes>, scan: &Scan, rows: &[Row]) {
     }
 }
 
+/// What has become of a collection among the new ones, unless it was cleared.
+pub(super) fn survivor<'a>(
+    name: &str,
+    old: &Collection,
+    new: &'a BTreeMap<String, Collection>,
+) -> Option<&'a Collection> {
+    let is_same = |new: &&Collection| new.id == old.id;
+    // The map of a job is renamed when the job is kept or resumed (rule W14).
+    let renamed = || is_job_map(name).then(|| new.values().find(is_same))?;
+    new.get(name).filter(is_same).or_else(renamed)
+}
+
 /// What must be committed with a new head: the records of its jobs, and the deletion of the rows that it no longer covers.
 pub(super) fn consequences(entity: &RecordKey, old: &Head, new: &Head, now_ms: u64) -> Vec<Change> {
     let task = |key: RecordKey| {
@@ -180,10 +195,10 @@ pub(super) fn consequences(entity: &RecordKey, old: &Head, new: &Head, now_ms: u
             .insert(ONLY.to_owned(), Timer::at(now_ms));
         change(&key, &record)
     };
-    let mut changes = super::jobs::records(entity, old, new, now_ms);
+    let mut changes = super::jobs::record::records(entity, old, new, now_ms);
     for (old, new) in [(&old.maps, &new.maps), (&old.logs, &new.logs)] {
         for (name, old) in old.iter().filter(|(_, old)| old.len() > 0) {
-            let kept = new.get(name).filter(|new| new.id == old.id);
+            let kept = survivor(name, old, new);
             match kept.map(|new| old.first..new.first.min(old.next)) {
                 Some(trimmed) if trimmed.is_empty() => {}
                 Some(trimmed)

@@ -74,7 +74,7 @@ impl Shard {
         }
         for (name, map) in &old.maps {
             let all = prefixed(owner.row(map.id, b""));
-            match new.maps.get(name).filter(|kept| kept.id == map.id) {
+            match super::rows::survivor(name, map, &new.maps) {
                 None => ranges.push(all),
                 Some(_) => {
                     let changed = edits.rows.range(all);

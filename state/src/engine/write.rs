@@ -255,7 +255,7 @@ impl Shard {
         let is_deleted = edits.deletes_entity || !slot.record.content.exists();
         let notice = if is_deleted && old.exists() {
             Notice::Deleted
-        } else if before.logs != after.logs || before.jobs != after.jobs {
+        } else if before.logs != after.logs || before.jobs != after.jobs || edits.has_signal {
             Notice::Changed
         } else {
             Notice::None

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::format::index::EXPLICIT;
+use crate::format::job_notes::{Kept, Left, MAX_NOTED_REASON_BYTES};
 use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
@@ -66,6 +67,12 @@ pub(crate) struct Head {
     /// What jobs wait for, by their names. A job's id changes whenever its entry here does.
     #[serde(skip)]
     pub(crate) waits: BTreeMap<String, Wait>,
+    /// The jobs whose steps are kept, by their names (rule W14).
+    #[serde(skip)]
+    pub(crate) kept: BTreeMap<String, Kept>,
+    /// The names of the jobs that have left signals unread (rule W15).
+    #[serde(skip)]
+    pub(crate) left: BTreeMap<String, Left>,
     /// Milliseconds since 1970.
     pub(crate) expires_ms: Option<u64>,
     /// The timers that repeat, by name.
@@ -82,6 +89,8 @@ static EMPTY: Head = Head {
     logs: BTreeMap::new(),
     jobs: BTreeMap::new(),
     waits: BTreeMap::new(),
+    kept: BTreeMap::new(),
+    left: BTreeMap::new(),
     expires_ms: None,
     repeats: BTreeMap::new(),
     firings: BTreeMap::new(),
@@ -93,6 +102,8 @@ impl Head {
             .keys()
             .chain(self.logs.keys())
             .chain(self.jobs.keys())
+            .chain(self.kept.keys())
+            .chain(self.left.keys())
             .chain(self.waits.values().map(|wait| &wait.name))
     }
 
@@ -103,7 +114,8 @@ impl Head {
             .names()
             .chain(self.firings.keys())
             .map(|name| name.len() + ITEM_BYTES);
-        items.chain(repeats).sum()
+        let failures = self.kept.len() * (MAX_NOTED_REASON_BYTES + MAX_NAME_BYTES);
+        items.chain(repeats).sum::<usize>() + failures
     }
 
     pub(crate) fn check_limits(&self) -> Result<(), Error> {
@@ -136,10 +148,13 @@ impl Head {
             logs,
             jobs,
             waits,
+            kept,
+            left,
             expires_ms,
             repeats,
         } = self;
         (maps, logs, jobs) == (&other.maps, &other.logs, &other.jobs)
+            && (kept, left) == (&other.kept, &other.left)
             && (waits, expires_ms, repeats) == (&other.waits, &other.expires_ms, &other.repeats)
     }
 

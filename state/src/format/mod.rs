@@ -3,6 +3,7 @@
 pub(crate) mod feed;
 pub(crate) mod head;
 pub(crate) mod index;
+pub(crate) mod job_notes;
 pub(crate) mod json;
 pub(crate) mod key_type;
 pub(crate) mod keys;

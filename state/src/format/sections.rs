@@ -13,6 +13,8 @@ const CORRUPT: &str = "its record is corrupt";
 const TERMS: u8 = 1;
 const FAILED_TERMS: u8 = 2;
 const WAITS: u8 = 10;
+const KEPT: u8 = 11;
+const LEFT: u8 = 12;
 const REPEATS: u8 = 20;
 const FIRINGS: u8 = 21;
 
@@ -26,6 +28,8 @@ impl Head {
         write(TERMS, &self.indexes, out);
         write(FAILED_TERMS, &Vec::from_iter(failures), out);
         write(WAITS, &self.waits, out);
+        write(KEPT, &self.kept, out);
+        write(LEFT, &self.left, out);
         write(REPEATS, &self.repeats, out);
         write(FIRINGS, &self.firings, out);
     }
@@ -39,6 +43,8 @@ impl Head {
                 }
             }
             WAITS => self.waits = read(bytes)?,
+            KEPT => self.kept = read(bytes)?,
+            LEFT => self.left = read(bytes)?,
             REPEATS => self.repeats = read(bytes)?,
             FIRINGS => self.firings = read(bytes)?,
             _ => {

@@ -1,12 +1,19 @@
 //! What is stored of a job beside its name: "Stored format" in `docs/internals/steps.md`.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::format::head::{Collection, Head};
 use crate::format::record::{BYTES_VERSION, Content, State};
+use crate::types::retry::RetryPolicy;
 
 /// Begins the name of a job's map. No name in the state protocol has a space.
 const MAP_PREFIX: &str = "funk.job ";
+/// Begins the name of that map while the job is kept.
+const KEPT_PREFIX: &str = "funk.kept ";
+/// The name of the message that hands back unread signals. Its body is the job's name.
+pub(crate) const UNREAD_MESSAGE: &str = "funk.unread";
 
 /// The map with what outlives the jobs of an entity: unread signals and outcomes.
 pub(crate) const SHARED_MAP: &str = "funk jobs";
@@ -24,6 +31,24 @@ pub(crate) const SEED: &str = "seed";
 pub(crate) const RETRY: &str = "retry";
 /// The row with the reason why the job has failed for good.
 pub(crate) const FAILURE: &str = "failure";
+/// The row with the version of the code under which the job began, unless that is 1.
+pub(crate) const VERSION: &str = "version";
+/// The row that says that a policy has run out. It has the name of the last step, or `null`.
+pub(crate) const EXHAUSTED: &str = "exhausted";
+/// The empty row that says that the job is to be kept.
+pub(crate) const KEEP: &str = "keep";
+/// The row with the job's [`Kept`](super::job_notes::Kept).
+pub(crate) const KEPT: &str = "kept";
+/// The row that counts how often the job was resumed.
+pub(crate) const RESUMED: &str = "resumed";
+/// Begins the row with the number of a step's error that has ended the job.
+pub(crate) const FINAL: &str = "final/";
+/// Begins the empty row of a step or wait that the handler of a failure has begun.
+pub(crate) const HANDLER: &str = "handler/";
+/// Begins the empty row of an event whose wait has timed out.
+pub(crate) const IDLE: &str = "idle/";
+/// Begins the row of [`SHARED_MAP`] with a job's [`Left`](super::job_notes::Left).
+pub(crate) const LEFT: &str = "left/";
 
 pub(crate) fn map_of(job: &str) -> String {
     format!("{MAP_PREFIX}{job}")
@@ -32,6 +57,20 @@ pub(crate) fn map_of(job: &str) -> String {
 /// The inverse of [`map_of`].
 pub(crate) fn job_of(map: &str) -> Option<&str> {
     map.strip_prefix(MAP_PREFIX)
+}
+
+pub(crate) fn kept_map_of(job: &str) -> String {
+    format!("{KEPT_PREFIX}{job}")
+}
+
+/// The inverse of [`kept_map_of`].
+pub(crate) fn kept_job_of(map: &str) -> Option<&str> {
+    map.strip_prefix(KEPT_PREFIX)
+}
+
+/// Whether a map has the name of one that holds steps, signals or outcomes.
+pub(crate) fn is_job_map(map: &str) -> bool {
+    map == SHARED_MAP || job_of(map).or(kept_job_of(map)).is_some()
 }
 
 /// The row with the result of a step.
@@ -99,6 +138,11 @@ pub(crate) fn mailbox_row(job: &str) -> String {
     format!("mailbox/{job}")
 }
 
+/// The row of [`SHARED_MAP`] with a job's [`Successor`].
+pub(crate) fn successor_row(job: &str) -> String {
+    format!("successor/{job}")
+}
+
 /// The prefix in [`SHARED_MAP`] of the signals that no job of this name has consumed.
 pub(crate) fn unread_rows(job: &str) -> String {
     prefix("unread", job)
@@ -113,12 +157,42 @@ pub(crate) fn parse_unread<'a>(job: &str, item: &'a [u8]) -> Option<((&'a str, &
 }
 
 /// The signals and events that wait for a running job (rule W9). Stored as JSON, like the following types.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Mailbox {
     /// Begins with the time of its creation.
     pub(crate) id: String,
     pub(crate) next: u64,
     pub(crate) len: usize,
+    /// The most that any sender has asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) if_unread: Option<IfUnread>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) restart: Option<Restart>,
+}
+
+/// What a sender wants if the job ends without reading its signal (rule W15). In any case, operators can list it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub enum IfUnread {
+    /// The cluster raises a condition until the signal is taken.
+    Report,
+    /// The entity gets a message.
+    HandBack,
+}
+
+/// The job starts anew if it returns without reading one of these events (rule W15).
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Restart {
+    pub(crate) events: BTreeSet<String>,
+    pub(crate) policy: Option<RetryPolicy>,
+}
+
+/// The job that starts when the handler of a failure ends (rule W14).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Successor {
+    pub(crate) policy: Option<RetryPolicy>,
+    pub(crate) mailbox: Option<Mailbox>,
 }
 
 impl Mailbox {
@@ -174,6 +248,13 @@ pub(crate) struct Begun {
     pub(crate) retry_ms: u64,
     /// The last error. A step that only polls has none.
     pub(crate) error: Option<String>,
+    /// All tries that have failed, with or without a policy.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) tries: u32,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// The error of a step's action (rule W6).
@@ -223,11 +304,18 @@ pub(crate) struct Progress {
     /// The step in which the last attempt has failed.
     pub(crate) step: Option<String>,
     pub(crate) error: Option<String>,
+    /// Whether the job has failed for good because a policy has run out. It is a further byte 1, which earlier releases ignore.
+    #[serde(skip)]
+    pub(crate) is_exhausted: bool,
 }
 
 impl Progress {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
+        let (progress, rest) = postcard::take_from_bytes(bytes).ok()?;
+        Some(Self {
+            is_exhausted: rest.first() == Some(&1),
+            ..progress
+        })
     }
 
     /// A corrupt one counts as none: it holds nothing that safety depends on.
@@ -240,7 +328,8 @@ impl Progress {
 
     /// `None` if it is empty, so that the record has its earlier format.
     pub(crate) fn encode(&self) -> Option<State> {
-        let data = postcard::to_extend(self, Vec::new()).expect("plain data always encodes");
+        let mut data = postcard::to_extend(self, Vec::new()).expect("plain data always encodes");
+        data.extend(self.is_exhausted.then_some(1));
         (*self != Self::default()).then(|| State {
             version: BYTES_VERSION,
             data: data.into(),
@@ -253,16 +342,15 @@ impl Head {
         self.maps.get(&map_of(job)).copied()
     }
 
-    /// Whether a map holds the steps of one of these jobs, or their signals and outcomes.
+    /// Whether a map holds the steps of one of these jobs or of a kept one, or their signals and outcomes.
     pub(crate) fn is_steps(&self, map: &str) -> bool {
-        map == SHARED_MAP || job_of(map).is_some_and(|job| self.jobs.contains_key(job))
+        is_job_map(map) && job_of(map).is_none_or(|job| self.jobs.contains_key(job))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::RetryPolicy;
     use crate::format::key_type::KeyType;
     use crate::format::keys::shard_of;
     use crate::format::record::{Record, RecordKey};
@@ -291,10 +379,18 @@ mod tests {
             is_final: true,
             step: Some("s".to_owned()),
             error: Some("e".to_owned()),
+            is_exhausted: false,
         };
         let golden = &b"\x01\x02\x03\x04\x01\x01\x01s\x01\x01e"[..];
         assert_eq!(progress.encode().unwrap().data, golden);
-        assert_eq!(Progress::decode(golden), Some(progress));
+        assert_eq!(Progress::decode(golden).as_ref(), Some(&progress));
+        let exhausted = Progress {
+            is_exhausted: true,
+            ..progress
+        };
+        let golden = [golden, b"\x01"].concat();
+        assert_eq!(exhausted.encode().unwrap().data, golden);
+        assert_eq!(Progress::decode(&golden), Some(exhausted));
         assert_eq!(Progress::default().encode(), None);
 
         let entity = RecordKey::entity("room", b"a").unwrap();
@@ -309,6 +405,7 @@ mod tests {
             id: "m".to_owned(),
             next: 10,
             len: 2,
+            ..Mailbox::default()
         };
         let event = Source::Event("a/b".to_owned());
         let item = mailbox.next_item("j", &event);
@@ -353,6 +450,37 @@ mod tests {
                 r#"{"until_ms":0,"timed_out":false,"sources":[{"signal":"s"},{"step":"t"}],"winner":{"event":"a/b"}},"#,
                 r#"{"message":"m","data":"d","is_final":true},{"failures":0,"retry_ms":0,"error":null}]"#
             )
+        );
+    }
+
+    #[test]
+    fn golden_rows_of_successors_and_tries() {
+        let mailbox = Mailbox {
+            if_unread: Some(IfUnread::HandBack),
+            restart: Some(Restart {
+                events: ["e".to_owned()].into(),
+                policy: None,
+            }),
+            ..Mailbox::default()
+        };
+        let successor = Successor {
+            policy: None,
+            mailbox: Some(mailbox),
+        };
+        let begun = Begun {
+            tries: 2,
+            ..Begun::default()
+        };
+        assert_eq!(
+            serde_json::to_string(&(successor, IfUnread::Report, begun)).unwrap(),
+            concat!(
+                r#"[{"policy":null,"mailbox":{"id":"","next":0,"len":0,"if_unread":"hand_back","restart":{"events":["e"],"policy":null}}},"#,
+                r#""report",{"failures":0,"retry_ms":0,"error":null,"tries":2}]"#
+            )
+        );
+        assert_eq!(
+            [kept_map_of("j"), successor_row("j")],
+            ["funk.kept j", "successor/j"]
         );
     }
 

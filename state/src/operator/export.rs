@@ -207,7 +207,9 @@ impl Exported {
         }
     }
 
-    pub(crate) fn key_bytes(&self) -> Option<Bytes> {
+    /// The key, from `key` or `key_hex`. `None` unless exactly one of them is there and valid.
+    #[must_use]
+    pub fn key_bytes(&self) -> Option<Bytes> {
         match (&self.key, &self.key_hex) {
             (Some(key), None) => Some(key.clone().into()),
             (None, Some(hex)) if hex.bytes().all(|digit| digit.is_ascii_hexdigit()) => {

@@ -78,6 +78,25 @@ impl EntityClient {
         self.list_jobs(Address::Shard(shard), prefixes).await
     }
 
+    /// Lists only those jobs of a shard that are in a wait or a sleep, or only all others. It reads no record of the other group.
+    ///
+    /// # Errors
+    ///
+    /// As for [`jobs`](Self::jobs).
+    pub async fn jobs_by_wait(
+        &self,
+        shard: ShardId,
+        are_in_wait: bool,
+    ) -> Result<Vec<JobStatus>, Error> {
+        let key_type = if are_in_wait {
+            KeyType::Waiting
+        } else {
+            KeyType::Job
+        };
+        self.list_jobs(Address::Shard(shard), [vec![key_type as u8].into()])
+            .await
+    }
+
     /// Lists the jobs of one entity, whether they run, wait or fail.
     ///
     /// # Errors
@@ -97,7 +116,7 @@ impl EntityClient {
 
     /// Starts the next attempt of a job at once, with the number 1, and ends one that is running. Returns whether there is such a job.
     ///
-    /// Its steps and signals stay, so a job that waits continues to wait.
+    /// Its steps and signals stay, so a job that waits continues to wait. A job that is [kept](Self::failed_jobs) is resumed.
     ///
     /// # Errors
     ///
@@ -112,7 +131,7 @@ impl EntityClient {
         self.inspect(&Address::Key(key.into()), call).await
     }
 
-    /// Cancels a job as [`Entity::cancel_job`](crate::Entity::cancel_job) does, so no handler runs. Returns whether there was one.
+    /// Cancels a job as [`Entity::cancel_job`](crate::Entity::cancel_job) does, so no handler runs. Returns whether there was one, running or kept.
     ///
     /// # Errors
     ///
@@ -161,10 +180,10 @@ impl EntityClient {
             .map_err(await_upgrade)
     }
 
-    async fn list_jobs(
+    async fn list_jobs<const N: usize>(
         &self,
         address: Address,
-        prefixes: [Bytes; 2],
+        prefixes: [Bytes; N],
     ) -> Result<Vec<JobStatus>, Error> {
         let mut jobs = Vec::new();
         for mut range in prefixes.map(prefixed) {

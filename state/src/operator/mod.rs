@@ -5,6 +5,7 @@ pub mod backup;
 pub mod compaction;
 pub(crate) mod export;
 pub mod import;
+pub(crate) mod job_notes;
 pub(crate) mod jobs;
 mod keys;
 pub(crate) mod operations;

@@ -18,6 +18,7 @@ use crate::format::index::{Derived, IndexId};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::format::rejected::Notice;
 use crate::format::repeat::Rule;
+use crate::format::steps::IfUnread;
 use crate::types::error::Error;
 use crate::types::feed::{Filter, Page, Start, check_reader_name};
 use crate::types::kind_name::KindName;
@@ -33,6 +34,8 @@ pub(crate) type RunJob = dyn Fn(Arc<Shell>, Request, Arc<Attempt>) -> BoxFuture<
 /// Starts a sender's handler of a rejection. It gets the schema of the rejected message.
 pub(crate) type OnRejected =
     dyn Fn(&Schema, Notice) -> BoxFuture<'_, Result<Returned, Error>> + Send + Sync;
+/// Starts the handler of unread signals. It gets the name of the job.
+pub(crate) type OnUnread = dyn Fn(String) -> Handled + Send + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
 type Migrate =
@@ -164,6 +167,10 @@ pub(crate) struct Registry {
     pub(crate) rejections: BTreeMap<String, BTreeMap<&'static str, Box<OnRejected>>>,
     /// By kind.
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
+    /// By kind.
+    pub(crate) unread: BTreeMap<String, Box<OnUnread>>,
+    /// What the signals of each typed kind ask for if they stay unread.
+    pub(crate) if_unread: BTreeMap<String, IfUnread>,
     pub(crate) schedules: Vec<Schedule>,
     /// The kinds and logs that clients may follow.
     pub(crate) published: BTreeSet<(String, String)>,
@@ -271,6 +278,10 @@ impl Registry {
     pub(crate) fn on_rejected(&self, kind: &str, message: &str) -> Option<&OnRejected> {
         let handlers = self.rejections.get(self.registered_as(kind))?;
         handlers.get(message).map(Box::as_ref)
+    }
+
+    pub(crate) fn on_unread(&self, kind: &str) -> Option<&OnUnread> {
+        self.unread.get(self.registered_as(kind)).map(Box::as_ref)
     }
 
     /// Gives an imported entity the terms that this program can derive. For all others it gets marks.

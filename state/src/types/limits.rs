@@ -82,7 +82,7 @@ pub const MAX_READER_NAME_BYTES: usize = 64;
 pub const MAX_MEMORY_FEED_BYTES: u64 = 64 << 20;
 /// The highest limit up to which a query can count.
 pub const MAX_COUNT: usize = 100_000;
-/// Maximum number of jobs of one entity.
+/// Maximum number of jobs of one entity. It also keeps so many failed jobs, and discards the oldest.
 pub const MAX_JOBS: usize = 64;
 /// Maximum number of steps, waits and consumed signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
 /// [`MAX_ROW_BYTES`].

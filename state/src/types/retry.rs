@@ -73,6 +73,18 @@ impl RetryPolicy {
     }
 }
 
+/// What follows a failed try of a step. See [`StepOptions::retry`](crate::StepOptions::retry).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Retry {
+    /// This was the last try, so the job gets its error.
+    Stop,
+    /// The step is tried again after the backoff of its policy.
+    Backoff,
+    /// The step is tried again after this delay, such as that of a header `Retry-After`.
+    After(Duration),
+}
+
 /// The error with which a job fails for good, whatever its [`RetryPolicy`] allows.
 ///
 /// Return it from the job or from a step, alone or as the `source` of another error. The kind's

@@ -274,6 +274,13 @@ pub(crate) enum Inspect {
     Keys(Option<String>, Bytes),
     /// Responds with the names of the kinds that the owner's program has.
     Kinds,
+    /// Resumes or discards a job that is kept since this failure. Responds with whether there was one. Since protocol version 8.
+    EndFailure {
+        kind: String,
+        job: String,
+        failed_ms: u64,
+        resumes: bool,
+    },
 }
 
 #[derive(Default, Serialize, Deserialize)]

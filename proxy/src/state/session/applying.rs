@@ -10,11 +10,11 @@ use super::{Phase, Session, Transaction};
 use crate::mutants::{Mutant, mutated};
 use crate::state::collections::{self, hash};
 use crate::state::fault::Fault;
-use crate::state::indexes;
 use crate::state::operation::{Change, Operation, Read, Step};
 use crate::state::protocol::version;
 use crate::state::reply::Reply;
 use crate::state::trace::{self, Trace};
+use crate::state::{indexes, steps};
 
 const MAX_KNOWN_ROWS: usize = 4_096;
 
@@ -67,7 +67,11 @@ impl Session {
                     None => Reply::Value(snapshot.value()),
                 });
             }
-            Operation::Batch(_) | Operation::Submit(_) | Operation::Following(..) => {
+            Operation::Batch(_)
+            | Operation::Submit(_)
+            | Operation::Following(..)
+            | Operation::AwaitingDue
+            | Operation::InStep(..) => {
                 unreachable!("no batch contains these")
             }
             Operation::Put(value) => self.write(Some(value)).await?,
@@ -89,6 +93,8 @@ impl Session {
                 blob.cancel_timer(&name);
                 Trace::default().store(blob, &trace::timer(&name))?;
             }
+            // A response commits no try, so it needs no such mark.
+            Operation::Pending(_) if self.journals.current.is_some() => {}
             Operation::Pending(is_pending) => self.expects_changes = is_pending,
             Operation::KeepOutcome => {
                 self.outcome.get_or_insert_with(|| self.url.keep_outcome());
@@ -116,7 +122,7 @@ impl Session {
                 self.has_committed = true;
                 if let Some(mut blob) = self.end()? {
                     if let Some(job) = &self.admission.job {
-                        Box::pin(blob.store_errors(job))
+                        Box::pin(blob.store_notes(job))
                             .await
                             .map_err(|error| self.admission.excuse(error))?;
                     }
@@ -153,16 +159,24 @@ impl Session {
                 "the job has failed for good already; handle the header `funk-failure`, and respond with 2xx",
             ));
         }
+        if let Step::Version(version) = step {
+            job.declare_version(version);
+            return Ok(Reply::Done);
+        }
         let finished = match &step {
             Step::Finish(name, _) => Some(name.clone()),
             _ => None,
         };
         // An error without a policy changes no row, so it leaves the transaction as it has found it.
         let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
-        let reply = step.apply(self.lock().await?, &job).await;
+        let is_in_try = self.journals.current.is_some();
+        let reply = step.apply(self.lock().await?, &job, is_in_try).await;
         let reply = reply.map_err(|error| self.admission.excuse(error))?;
-        if let Reply::Status(StatusCode::CREATED, id) = &reply {
-            self.causes.restart_step(id);
+        if let Reply::Status(StatusCode::CREATED, text) = &reply {
+            // The number of the try follows the id, if the program has asked for tries.
+            let id = text.split_once(' ').map(|(id, _)| id);
+            id.into_iter().for_each(|id| self.journals.begin_try(id));
+            self.causes.restart_step(id.unwrap_or(text));
         }
         let begins_wait =
             matches!(reply, Reply::Status(StatusCode::ACCEPTED, _)) && !job.is_suspended();
@@ -173,12 +187,10 @@ impl Session {
             && let Some(blob) = self.end()?
             && let Err(error) = self.admission.commit(blob).await
         {
-            finished.iter().for_each(|name| job.unmark(name));
+            finished.iter().for_each(|name| job.reopen_step(name));
             return Err(error.into());
         }
-        if finished.is_some() {
-            job.note_progress();
-        }
+        finished.iter().for_each(|name| job.note_progress(name));
         Ok(reply)
     }
 
@@ -203,6 +215,10 @@ impl Session {
             prepared.map_err(|error| self.admission.excuse(error))?;
         }
         let trace = self.trace.clone();
+        if let Change::Job(job, change) = change {
+            let reply = steps::change_job(self.lock().await?, &job, change, &trace).await;
+            return Ok(reply.map_err(|error| self.admission.excuse(error))?);
+        }
         Ok(collections::change(self.lock().await?, change, &trace)?)
     }
 

@@ -1,6 +1,7 @@
 //! The transactions behind one state URL, one after another. The first operation of each locks the key.
 
 mod applying;
+mod journals;
 mod running;
 mod serving;
 
@@ -25,6 +26,7 @@ use super::trace::Trace;
 use super::unsaved::Unsaved;
 use super::urls::Url;
 use crate::mutants::{Mutant, mutated};
+use journals::Journals;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -64,6 +66,7 @@ pub(super) struct Session {
     /// Holds a hand-over during a WebSocket's transaction.
     saving: Option<Use>,
     causes: Causes,
+    journals: Journals,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
@@ -111,6 +114,7 @@ impl Session {
             unsaved: Unsaved::default(),
             saving: None,
             causes: Causes::default(),
+            journals: Journals::default(),
             upload: None,
             pending: None,
             trace: Trace::default(),

@@ -35,8 +35,17 @@ impl Session {
         operation: Operation,
         cancelled: impl Future<Output = ()>,
     ) -> Option<Result<Reply, Fault>> {
+        let (branch, operation) = match operation {
+            Operation::InStep(id, operation) => (self.journals.branch_of(id), *operation),
+            operation => (Ok(None), operation),
+        };
+        self.journals.current = match branch {
+            Ok(branch) => branch,
+            Err(fault) => return Some(Err(fault)),
+        };
         self.withholds_replies = operation.withholds_replies();
         let operations = match operation {
+            Operation::AwaitingDue => return Some(Ok(Reply::Attempt(self.admission.job.clone()))),
             Operation::Following(kind, key) => {
                 return Some(Ok(
                     match kind == *self.kind() && key == self.admission.entity.key() {
@@ -49,8 +58,7 @@ impl Session {
             Operation::Calling(.., Some(step))
                 if self.admission.job.is_some() && !self.causes.has_step(&step) =>
             {
-                let text = "`funk-step` must be the id of a step that has begun at this URL";
-                return Some(Err(Fault::invalid(text)));
+                return Some(Err(Fault::unknown_step()));
             }
             // It can begin a transaction for any key, which only the secret URL allows.
             Operation::Submit(_) if !self.is_outside => {
@@ -81,10 +89,7 @@ impl Session {
         operation: Operation,
         cancelled: Option<impl Future<Output = ()>>,
     ) -> Option<Result<Reply, Fault>> {
-        let is_commit = match &operation {
-            Operation::Step(step) => step.commits(),
-            other => matches!(other, Operation::Commit),
-        };
+        let is_commit = operation.commits();
         let is_end = is_commit || matches!(operation, Operation::Rollback);
         // Writes wait only before they change anything, so cancelling them has no effect. The others release the lock.
         let is_cancellable = !is_end && !matches!(operation, Operation::Fail(_));
@@ -107,9 +112,16 @@ impl Session {
                 true => Transaction::Idle,
                 false => Transaction::Failed(fault.clone()),
             };
+            match is_end {
+                true => self.journals.clear(),
+                false => self.journals.spoil(),
+            }
         }
+        let is_own = self.journals.current.is_none();
+        // A try may still have the lock after a rollback of the job's own code.
+        let has_ended = !self.is_locked() || self.journals.is_held_by_try();
         // A wait that has begun leaves its transaction to the response.
-        if is_end && !self.is_locked() {
+        if is_end && is_own && has_ended {
             (self.known, self.has_ended) = (None, true);
             self.known_rows.clear();
             self.unsaved = Unsaved::default();
@@ -123,11 +135,13 @@ impl Session {
     async fn guarded(&mut self, operation: Operation) -> Result<Reply, Fault> {
         match operation {
             Operation::Rollback if self.phase == Phase::Stream => {
-                self.transaction = Transaction::Idle;
+                self.roll_back_branch();
                 return Ok(Reply::Done);
             }
             Operation::Commit
-                if self.phase != Phase::Single && matches!(self.transaction, Transaction::Idle) =>
+                if self.phase != Phase::Single
+                    && matches!(self.transaction, Transaction::Idle)
+                    && self.journals.is_empty() =>
             {
                 return Ok(Reply::Done);
             }
@@ -160,7 +174,7 @@ impl Session {
         if self.shard.is_none() {
             return Err(Fault::not_owner());
         }
-        let result = shard.run(self.apply(operation)).await;
+        let result = shard.run(self.apply_in_branch(operation)).await;
         if let (Some(Err(_)), Transaction::Open(blob, _)) = (&result, &self.transaction) {
             blob.check_expiry()?;
         }

@@ -86,6 +86,16 @@ impl Session {
                     self.grace_until = Some(self.environment.now() + DRAIN_GRACE);
                 }
                 () = or_never(until) => {
+                    // Rule W13: a try goes on, and takes the lock again when it needs it.
+                    if self.journals.is_held_by_try() {
+                        tracing::warn!(
+                            shard = %self.admission.entity.shard(),
+                            key = %self.admission.entity.redacted_key(),
+                            "a step has locked its key for --lock-timeout, and has lost the lock; read the entity before the step, or commit after the read"
+                        );
+                        self.transaction = Transaction::Idle;
+                        continue;
+                    }
                     tracing::warn!(
                         shard = %self.admission.entity.shard(),
                         key = %self.admission.entity.redacted_key(),

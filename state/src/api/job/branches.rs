@@ -10,8 +10,6 @@ use crate::mutants::{Mutant, mutated};
 
 /// How long a branch may take from one step to the next, while another waits.
 pub(super) const SETTLING_TIME: Duration = Duration::from_millis(1);
-/// How often a wait asks for its outcome while steps keep the attempt running.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct State {
@@ -75,16 +73,11 @@ impl Branches {
         }
     }
 
-    /// Returns when an open operation should ask again. If all are pending, the attempt ends before that.
-    pub(super) async fn pause(&self) {
+    /// Counts an open operation as pending until it is `due`. If all are pending, the attempt ends before that.
+    pub(super) async fn pause(&self, due: impl Future<Output = ()>) {
         self.0.send_modify(|state| state.pending += 1);
         let _pending = OnDrop(|| self.0.send_modify(|state| state.pending -= 1));
-        loop {
-            Environment::current().sleep(POLL_INTERVAL).await;
-            if !self.0.borrow().is_idle() {
-                return;
-            }
-        }
+        due.await;
     }
 
     /// Ends the attempt with an error that the job cannot catch.

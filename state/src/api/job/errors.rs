@@ -4,8 +4,8 @@ use std::error::Error as StdError;
 use std::io;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::api::kind::BoxError;
@@ -20,6 +20,15 @@ use crate::types::retry::{GiveUp, shortened};
 #[non_exhaustive]
 pub struct StepError {
     message: String,
+}
+
+/// The error of a try that has exceeded its [timeout](crate::StepOptions::timeout). Later attempts get it with this type.
+#[derive(Clone, Debug, thiserror::Error, Serialize, Deserialize)]
+#[error("the try has timed out after {timeout:?}")]
+#[non_exhaustive]
+pub struct StepTimeout {
+    /// How long the try was allowed to take.
+    pub timeout: Duration,
 }
 
 pub(super) fn causes(error: &BoxError) -> impl Iterator<Item = &(dyn StdError + 'static)> {
@@ -94,6 +103,7 @@ impl ErrorTypes {
             },
         ]);
         types.add::<Error>("funk.Error");
+        types.add::<StepTimeout>("funk.StepTimeout");
         types
     }
 

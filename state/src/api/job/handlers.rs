@@ -9,7 +9,7 @@ use funk::transport::BoxFuture;
 use super::errors::{ErrorTypes, StepError, causes, reason_to_give_up};
 use super::{Job, Run};
 use crate::api::kind::{BoxError, EntityState};
-use crate::engine::jobs::Failed;
+use crate::engine::jobs::record::Failed;
 use crate::lock;
 use crate::shell::registry::RunJob;
 use crate::types::error::{Error, ErrorKind};
@@ -23,6 +23,9 @@ pub(in crate::api) struct Jobs<T> {
     pub(in crate::api) others: Option<Handler<T>>,
     pub(in crate::api) failed: Option<Handler<T>>,
     pub(in crate::api) error_types: ErrorTypes,
+    /// By the names of jobs. The default is 1.
+    pub(in crate::api) versions: BTreeMap<String, u32>,
+    pub(in crate::api) is_strict: bool,
 }
 
 impl<T: EntityState> Jobs<T> {
@@ -32,6 +35,8 @@ impl<T: EntityState> Jobs<T> {
             others: None,
             failed: None,
             error_types: ErrorTypes::new(),
+            versions: BTreeMap::new(),
+            is_strict: false,
         }
     }
 
@@ -44,10 +49,18 @@ impl<T: EntityState> Jobs<T> {
                 let reason = "its kind has no `on_job` handler, and no `job` of its name";
                 return Box::pin(std::future::ready(Err(reason.to_owned())));
             };
-            let handler = match (&attempt.failure, &self.failed) {
-                (None, _) => own,
-                (Some(_), Some(failed)) => failed,
-                (Some(_), None) => return Box::pin(std::future::ready(Ok(()))),
+            let version = self.versions.get(&attempt.name).copied().unwrap_or(1);
+            if let Some(begun) = attempt.version.filter(|begun| *begun > version) {
+                attempt.fails(Failed::Excusably);
+                let reason = format!(
+                    "it began under version {begun}, and this program has version {version}"
+                );
+                return Box::pin(std::future::ready(Err(reason)));
+            }
+            attempt.declare_version(version);
+            let handler = match &attempt.failure {
+                None => Some(own),
+                Some(_) => self.failed.as_ref(),
             };
             let run = Arc::new(Run {
                 shell,
@@ -56,15 +69,25 @@ impl<T: EntityState> Jobs<T> {
                 kind: kind.clone(),
                 branches: Default::default(),
                 error_types: error_types.clone(),
+                version,
+                is_strict: self.is_strict,
                 replay: Default::default(),
                 raised: Default::default(),
                 reporting: Default::default(),
                 racing: Default::default(),
             });
-            let running = handler(Job {
+            let job = Job {
                 run: run.clone(),
                 state: PhantomData,
-            });
+            };
+            let running = match handler {
+                Some(handler) => handler(job),
+                // Rule W14: nobody compensates, so the steps may be needed.
+                None => Box::pin(async move {
+                    job.run.keep_steps(true).await;
+                    Ok(())
+                }),
+            };
             Box::pin(run.supervise(running))
         })
     }
@@ -109,7 +132,7 @@ impl Run {
             {
                 self.attempt.note_unhandled(cut_off);
             }
-            if error.is::<StepError>() {
+            if error.is::<StepError>() && !self.is_strict {
                 let job = &self.attempt.name;
                 tracing::warn!(
                     job,

@@ -3,9 +3,11 @@
 mod branches;
 pub(crate) mod errors;
 pub(super) mod handlers;
+pub(crate) mod options;
 mod outcomes;
 mod replay;
 mod steps;
+pub(crate) mod unread;
 pub(crate) mod waits;
 
 use std::fmt;
@@ -33,8 +35,9 @@ use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use branches::Branches;
 use errors::ErrorTypes;
+use options::Migrate;
 
-/// The version of results and signals. They have no migrations: a step whose type changes gets a new name.
+/// The version of signals, and of the results of jobs. The result of a step has the version of its job.
 pub(super) const VERSION: u32 = 1;
 
 fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
@@ -82,10 +85,14 @@ struct Run {
     kind: String,
     branches: Branches,
     replay: Mutex<replay::Replay>,
-    /// The steps of the current race, which records their fate itself.
+    /// The steps of the current race. Those that lose are not noted as cut off, because the race stores its winner.
     racing: Mutex<Vec<String>>,
     reporting: tokio::sync::Mutex<()>,
     error_types: Arc<ErrorTypes>,
+    /// The version of the job's code.
+    version: u32,
+    /// Whether the first attempt gets the stored copy of an error too.
+    is_strict: bool,
     /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
     raised: Mutex<Vec<(String, Option<String>)>>,
 }
@@ -149,6 +156,11 @@ impl<T: EntityState> Job<T> {
         self.run.attempt.number
     }
 
+    /// The [version](crate::Kind::job_version) of the code under which the job began.
+    pub fn version(&self) -> u32 {
+        self.run.attempt.version.unwrap_or(self.run.version)
+    }
+
     /// Its entity's key.
     pub fn key(&self) -> &Bytes {
         &self.run.request.key
@@ -204,8 +216,8 @@ impl<T: EntityState> Job<T> {
         let _open = self.run.branches.open();
         let attempt = &*self.run.attempt;
         let updated = self.transact(None, |mut entity: Entity<T>| async move {
-            if attempt.has_unstored_errors() {
-                entity.steps().store_errors(attempt, None).await?;
+            if attempt.read(|state| state.has_unstored()) {
+                entity.steps().store_notes(attempt, None).await?;
             }
             change(entity).await
         });
@@ -231,6 +243,19 @@ impl<T: EntityState> Job<T> {
             Outcome::New(updated) => Ok(updated),
             Outcome::Replayed(_) => unreachable!("the request has no identity"),
         }
+    }
+
+    /// In the [handler of a failure](crate::Kind::on_job_failed): keeps the job's steps when the handler ends, so that it can be [resumed](Entity::resume_job).
+    ///
+    /// Use it if the handler only notifies someone. A job must not be resumed after its steps have been undone.
+    ///
+    /// # Errors
+    ///
+    /// Inside [`update`](Self::update). Outside that handler it ends the attempt.
+    pub async fn keep_steps(&self) -> Result<(), Error> {
+        self.run.check_unlocked()?;
+        self.run.keep_steps(false).await;
+        Ok(())
     }
 
     /// Why the job has failed for good, if it has.
@@ -286,6 +311,29 @@ impl Run {
                 .map(|()| result)
         });
         self.or_abort(committed.await).await
+    }
+
+    async fn keep_steps(&self, if_exhausted: bool) {
+        let _open = self.branches.open();
+        let mut transaction = self.open().await;
+        let kept = self
+            .steps(&mut transaction)
+            .keep_steps(&self.attempt, if_exhausted)
+            .await;
+        self.commit(transaction, kept).await;
+    }
+
+    /// Reads the result of a step. One of a later version of the job is unreadable.
+    fn decode_result<R: DeserializeOwned>(
+        &self,
+        stored: &State,
+        migrate: Option<&Migrate<'_>>,
+    ) -> Result<R, Error> {
+        let version = match migrate {
+            Some(_) => self.version,
+            None => self.version.min(stored.version),
+        };
+        from_json(stored, version, migrate)
     }
 
     /// Inside [`Job::update`], whatever needs the entity's lock would wait for itself.

@@ -8,8 +8,9 @@ use funk::call::DEFAULT_DEADLINE;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::options::StepOptions;
 use super::steps::NotYet;
-use super::{Job, decode};
+use super::{Job, VERSION, decode};
 use crate::api::client::EntityClient;
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
@@ -19,8 +20,9 @@ use crate::types::retry::{JobOutcome, RetryPolicy};
 use crate::wire::{Call, SERVICE, await_upgrade};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a job stays running for the end of another, and the longest time until it asks again.
+/// How long one poll of `wait_for_job` waits for the other job to end.
 const POLL_DURATION: Duration = Duration::from_secs(1);
+/// The longest backoff between two polls.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 impl EntityClient {
@@ -99,7 +101,7 @@ impl<T: EntityState> Job<T> {
     ) -> Result<(), Error> {
         let run = &*self.run;
         run.check_unlocked()?;
-        let result = run.or_abort(run.encode(self.name(), result)).await;
+        let result = run.or_abort(run.encode(self.name(), result, VERSION)).await;
         let mut transaction = run.open().await;
         let stored = run
             .steps(&mut transaction)
@@ -134,12 +136,8 @@ impl<T: EntityState> Job<T> {
                 outcome => Ok(outcome),
             }
         };
-        self.run
-            .step(
-                name,
-                Some(RetryPolicy::default().max_backoff(MAX_POLL_INTERVAL)),
-                ask,
-            )
-            .await
+        let policy = RetryPolicy::default().max_backoff(MAX_POLL_INTERVAL);
+        let options = StepOptions::new().policy(policy);
+        self.run.step(name, Some(options), ask).await
     }
 }

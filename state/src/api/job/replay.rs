@@ -59,7 +59,7 @@ impl Run {
         lock(&self.replay)[at]
             .1
             .take()
-            .filter(|_| self.attempt.use_replayed(name))
+            .filter(|_| self.attempt.update(|state| state.use_replayed(name)))
     }
 
     pub(super) async fn replayed_step(&self, name: &str) -> Option<State> {
@@ -72,7 +72,7 @@ impl Run {
         name: &str,
         awaited: &Awaited,
     ) -> Option<Waited<State>> {
-        let number = self.attempt.event_count(name);
+        let number = self.attempt.read(|state| state.event_count(name));
         let (wait, source) = match awaited {
             Awaited::Race(_) => return None,
             Awaited::Time => (name.to_owned(), None),

@@ -8,18 +8,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::branches::{OnDrop, SETTLING_TIME};
-use super::errors::{cut_off, cut_off_after, reason_to_give_up};
-use super::{Job, Run, Updated, VERSION, decode};
+use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
+use super::options::{StepOptions, StepTry};
+use super::{Job, Run, Updated};
 use crate::api::client::STEP;
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
+use crate::engine::jobs::tries::Plan;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
-use crate::shell::transaction::steps::results::Step;
+use crate::shell::transaction::steps::results::{Caller, Step};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
 use crate::wire::causes::Cause;
@@ -73,8 +75,8 @@ impl<T: EntityState> Job<T> {
     {
         let mut action = Some(action);
         self.run
-            .step(name, None, |id| {
-                action.take().expect("only a policy retries")(id)
+            .step(name, None, |own| {
+                action.take().expect("only a policy retries")(own.id)
             })
             .await
     }
@@ -88,14 +90,50 @@ impl<T: EntityState> Job<T> {
         &self,
         name: &str,
         policy: RetryPolicy,
-        action: impl FnMut(String) -> F,
+        mut action: impl FnMut(String) -> F,
     ) -> Result<R, BoxError>
     where
         R: Serialize + DeserializeOwned,
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
-        self.run.step(name, Some(policy), action).await
+        let options = StepOptions::new().policy(policy);
+        self.run
+            .step(name, Some(options), |own| action(own.id))
+            .await
+    }
+
+    /// A [`step`](Self::step) with a timeout for each try, a function that decides about retries, or a migration. The action also gets the number of its try.
+    ///
+    /// # Errors
+    ///
+    /// That of the last try, which may be a [`StepTimeout`]. If the step is retried by itself and the job returns that error, the job fails for good.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use funk_state::{BoxError, Job, Retry, StepOptions};
+    ///
+    /// # async fn ship(id: String) -> Result<(), std::io::Error> { Ok(()) }
+    /// async fn fulfil(job: Job<()>) -> Result<(), BoxError> {
+    ///     let options = StepOptions::new()
+    ///         .timeout(Duration::from_secs(30))
+    ///         .retry(|_, number| if number < 5 { Retry::Backoff } else { Retry::Stop });
+    ///     job.step_with_options("ship", options, |own| ship(own.id)).await
+    /// }
+    /// # let _ = funk_state::Kind::new("order").job("fulfil", fulfil);
+    /// ```
+    pub async fn step_with_options<R, E, F>(
+        &self,
+        name: &str,
+        options: StepOptions<'_>,
+        action: impl FnMut(StepTry) -> F,
+    ) -> Result<R, BoxError>
+    where
+        R: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+        F: Future<Output = Result<R, E>>,
+    {
+        self.run.step(name, Some(options), action).await
     }
 
     /// A step that is a transaction on the entity. Its result is committed with its changes, so it takes effect exactly once.
@@ -115,20 +153,21 @@ impl<T: EntityState> Job<T> {
     {
         let run = &*self.run;
         if let Some(stored) = run.replayed_step(name).await {
-            return Ok(run.or_abort(decode(&stored)).await);
+            return Ok(run.or_abort(run.decode_result(&stored, None)).await);
         }
         let _open = run.open_step(name).await?;
         let mut failure = None;
         let own_error = &mut failure;
         let updated = self.transact(Some(name), move |mut entity| async move {
-            match entity.steps().begin_or_replay(&run.attempt, name).await? {
-                Step::Done(stored) => return Ok(Update::Stored(decode(&stored)?)),
+            let mut steps = entity.steps();
+            match steps.begin_step(&run.attempt, name, Caller::Urgent).await? {
+                Step::Done(stored) => return Ok(Update::Stored(run.decode_result(&stored, None)?)),
                 Step::Failed(error) => return Ok(Update::Failed(error)),
-                Step::New(_) | Step::Pending => {}
+                Step::New(..) | Step::Pending => {}
             }
             let result =
                 change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
-            let stored = run.encode(name, &result)?;
+            let stored = run.encode(name, &result, run.version)?;
             entity
                 .steps()
                 .finish_step(&run.attempt, name, stored)
@@ -138,7 +177,7 @@ impl<T: EntityState> Job<T> {
         let Updated(updated) = run.or_abort(updated.await).await;
         if let Some(error) = failure {
             run.report(name, &error, None).await;
-            return Err(run.raise(name, error));
+            return Err(run.raise_new(name, error));
         }
         let library_error = |error: BoxError| {
             *error
@@ -147,7 +186,7 @@ impl<T: EntityState> Job<T> {
         };
         match run.or_abort(updated.map_err(library_error)).await {
             Update::New(result) => {
-                run.attempt.note_progress();
+                run.attempt.note_progress(name);
                 Ok(result)
             }
             Update::Stored(result) => Ok(result),
@@ -176,7 +215,7 @@ impl<T: EntityState> Job<T> {
                 .job_row(self.name(), &step_row(step))
                 .await?
                 .as_ref()
-                .map(decode)
+                .map(|stored| self.run.decode_result(stored, None))
                 .transpose()
         };
         read.await.map_err(|error| attempt.excuse(error))
@@ -195,7 +234,7 @@ impl<T: EntityState> Job<T> {
         let id = self
             .run
             .steps(&mut transaction)
-            .begun_id(self.name(), step)
+            .begun_id(&self.run.attempt, step)
             .await;
         Ok(self.run.commit(transaction, id).await)
     }
@@ -234,37 +273,38 @@ impl Drop for Unfinished<'_> {
             && !lock(racing).iter().any(|step| step == self.name)
             && !mutated(Mutant::CutOffStepRunsAgain)
         {
-            let failed = lock(&attempt.notes).step.clone();
-            attempt.note_error(
-                self.name,
-                cut_off(shell.node.environment().now().since(since)),
-            );
-            lock(&attempt.notes).step = failed;
+            let error = cut_off(shell.node.environment().now().since(since));
+            attempt.update(|state| state.cut_off(self.name, error));
             self.run.remember(self.name, None);
         }
     }
 }
 
 impl Run {
+    /// A step without options needs none of the rules W6 to W10.
     pub(super) async fn step<R, E, F>(
         &self,
         name: &str,
-        policy: Option<RetryPolicy>,
-        mut action: impl FnMut(String) -> F,
+        options: Option<StepOptions<'_>>,
+        mut action: impl FnMut(StepTry) -> F,
     ) -> Result<R, BoxError>
     where
         R: Serialize + DeserializeOwned,
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
+        let needs_workflows = options.is_some();
+        let options = options.unwrap_or_default();
+        let decode = |stored| self.decode_result(&stored, options.migrate.as_deref());
         if let Some(stored) = self.replayed_step(name).await {
-            return Ok(self.or_abort(decode(&stored)).await);
+            return Ok(self.or_abort(decode(stored)).await);
         }
         let _open = self.open_step(name).await?;
-        if policy.is_some() {
+        if needs_workflows {
             self.or_abort(self.shell.gateway.check_workflows()).await;
         }
-        let called_at = self.shell.node.environment().now();
+        let environment = self.shell.node.environment();
+        let called_at = environment.now();
         let mut unfinished = Unfinished {
             run: self,
             name,
@@ -272,23 +312,30 @@ impl Run {
         };
         loop {
             let step = Box::pin(self.begin(name)).await;
-            unfinished.since = matches!(step, Step::New(_) | Step::Pending).then_some(called_at);
-            let id = match step {
-                Step::New(id) => id,
-                Step::Done(stored) => return Ok(self.or_abort(decode(&stored)).await),
+            unfinished.since = matches!(step, Step::New(..) | Step::Pending).then_some(called_at);
+            let (id, number) = match step {
+                Step::New(id, number) => (id, number),
+                Step::Done(stored) => return Ok(self.or_abort(decode(stored)).await),
                 Step::Failed(error) => return Err(self.replay(name, error).await),
                 Step::Pending => {
-                    self.branches.pause().await;
+                    self.pause(Some(name)).await;
                     continue;
                 }
             };
             let trace = self.trace(Source::Step, Some(name));
             let cause = Cause::of_step(&id);
-            let running = STEP.sync_scope(cause.clone(), || action(id));
-            let outcome = STEP.scope(cause, running).await.map_err(Into::into);
+            let running = STEP.sync_scope(cause.clone(), || action(StepTry { id, number }));
+            let running = STEP.scope(cause, running);
+            let outcome = match options.timeout {
+                None => running.await.map_err(Into::into),
+                Some(timeout) => match environment.timeout(timeout, running).await {
+                    Some(outcome) => outcome.map_err(Into::into),
+                    None => Err(StepTimeout { timeout }.into()),
+                },
+            };
             match outcome {
                 Ok(result) => {
-                    let stored = self.encode(name, &result);
+                    let stored = self.encode(name, &result, self.version);
                     trace.reach(|| Stage::Returned).await;
                     if let Ok(stored) = &stored {
                         trace.note(|| Stage::Writes(String::from_utf8_lossy(&stored.data).into()));
@@ -300,9 +347,11 @@ impl Run {
                 }
                 Err(error) => {
                     trace.note(|| Stage::Failed(error.to_string()));
-                    if !Box::pin(self.report(name, &error, policy)).await {
+                    let gives_up = reason_to_give_up(&error).is_some();
+                    let plan = (!gives_up).then(|| options.plan(&error, number)).flatten();
+                    if !Box::pin(self.report(name, &error, plan)).await {
                         unfinished.since = None;
-                        return Err(self.raise(name, error));
+                        return Err(self.raise_new(name, error));
                     }
                 }
             }
@@ -325,15 +374,18 @@ impl Run {
         &self,
         name: &str,
         result: &R,
+        version: u32,
     ) -> Result<State, Error> {
-        to_json(result, VERSION).map_err(|error| self.attempt.cannot_store(name, error))
+        to_json(result, version).map_err(|error| self.attempt.cannot_store(name, error))
     }
 
     async fn begin(&self, name: &str) -> Step<State> {
+        // A step inside a running try must not be held up, or that try could not finish either.
+        let caller = STEP.try_with(|_| Caller::Urgent).unwrap_or(Caller::Job);
         let mut transaction = self.open().await;
         let step = self
             .steps(&mut transaction)
-            .begin_or_replay(&self.attempt, name)
+            .begin_step(&self.attempt, name, caller)
             .await;
         self.commit(transaction, step).await
     }
@@ -346,26 +398,27 @@ impl Run {
             .finish_step(&self.attempt, name, result)
             .await;
         self.commit(transaction, finished).await;
-        self.attempt.note_progress();
+        self.attempt.note_progress(name);
     }
 
-    /// Tells the owner of an action's error. Returns whether the policy retries the step.
-    async fn report(&self, name: &str, error: &BoxError, policy: Option<RetryPolicy>) -> bool {
+    /// Tells the owner of an action's error. Returns whether the plan retries the step.
+    async fn report(&self, name: &str, error: &BoxError, plan: Option<Plan>) -> bool {
         if !self.shell.gateway.has_workflows() {
+            self.attempt.end_try(name);
             return false;
         }
         let stored = (!error.is::<NotYet>()).then(|| self.error_types.store(error));
-        let policy = policy.filter(|_| reason_to_give_up(error).is_none());
         // One at a time, so that the job can drop a second step that fails before its error is noted.
         let _turn = self.reporting.lock().await;
-        if let (Some(stored), None) = (&stored, policy) {
-            self.attempt.note_error(name, stored.clone());
+        if let (Some(stored), None) = (&stored, plan) {
+            self.attempt
+                .update(|state| state.fail_step(name, stored.clone()));
             return false;
         }
         let mut transaction = self.open().await;
         let is_retried = self
             .steps(&mut transaction)
-            .fail_step(&self.attempt, name, stored, policy)
+            .fail_step(&self.attempt, name, stored, plan)
             .await;
         self.commit(transaction, is_retried).await
     }
@@ -395,6 +448,13 @@ impl Run {
             .or_abort(self.error_types.load(stored).ok_or_else(unreadable))
             .await;
         self.raise(name, error)
+    }
+
+    /// In a strict kind, the job gets what its later attempts will get (rule W6).
+    fn raise_new(&self, name: &str, error: BoxError) -> BoxError {
+        let types = &self.error_types;
+        let copy = self.is_strict.then(|| types.load(types.store(&error)));
+        self.raise(name, copy.flatten().unwrap_or(error))
     }
 
     /// Remembers an error, to recognise it if it ends the attempt.

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use super::branches::OnDrop;
-use super::{Job, Run, decode};
+use super::options::{StepOptions, StepTry};
+use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
 use crate::format::steps::Source;
@@ -135,22 +136,48 @@ impl<'a> Race<'a> {
     }
 
     /// Adds a [step](Job::step).
-    pub fn step<R, E, F>(mut self, name: &str, action: impl FnOnce(String) -> F + Send + 'a) -> Self
+    pub fn step<R, E, F>(self, name: &str, action: impl FnOnce(String) -> F + Send + 'a) -> Self
     where
         R: Serialize + DeserializeOwned + Send + 'a,
         E: Into<BoxError> + 'a,
         F: Future<Output = Result<R, E>> + Send + 'a,
     {
-        let run = self.run;
-        let own = name.to_owned();
         let mut action = Some(action);
+        self.add_step(name, None, move |own| {
+            action.take().expect("only a policy retries")(own.id)
+        })
+    }
+
+    /// Adds a [step with options](Job::step_with_options). If it is retried by itself, only the error of its last try fails the race.
+    pub fn step_with_options<R, E, F>(
+        self,
+        name: &str,
+        options: StepOptions<'a>,
+        action: impl FnMut(StepTry) -> F + Send + 'a,
+    ) -> Self
+    where
+        R: Serialize + DeserializeOwned + Send + 'a,
+        E: Into<BoxError> + 'a,
+        F: Future<Output = Result<R, E>> + Send + 'a,
+    {
+        self.add_step(name, Some(options), action)
+    }
+
+    fn add_step<R, E, F>(
+        mut self,
+        name: &str,
+        options: Option<StepOptions<'a>>,
+        action: impl FnMut(StepTry) -> F + Send + 'a,
+    ) -> Self
+    where
+        R: Serialize + DeserializeOwned + Send + 'a,
+        E: Into<BoxError> + 'a,
+        F: Future<Output = Result<R, E>> + Send + 'a,
+    {
+        let (run, own) = (self.run, name.to_owned());
         let step = async move {
-            let result = run
-                .step(&own, None, |id| {
-                    action.take().expect("only a policy retries")(id)
-                })
-                .await?;
-            Ok(run.encode(&own, &result)?)
+            let result = run.step(&own, options, action).await?;
+            Ok(run.encode(&own, &result, VERSION)?)
         };
         self.sources.push(Source::Step(name.to_owned()));
         self.steps.push((name.to_owned(), Box::pin(step)));
@@ -251,7 +278,15 @@ impl Run {
         self.branches.abort(error.to_string()).await
     }
 
-    /// Returns the outcome of a wait. Unless it has one at once, `beside` runs meanwhile, and can make the wait ask again.
+    /// Returns when the pending wait, or with a name that step, should ask again.
+    pub(super) async fn pause(&self, step: Option<&str>) {
+        let due = self.attempt.until_due(|state| state.due_ms(step));
+        self.branches.pause(due).await;
+    }
+
+    /// Returns the outcome of a wait.
+    ///
+    /// While the wait is pending, the future `beside` runs. Notifying `is_due` polls the wait again.
     async fn wait(
         &self,
         name: &str,
@@ -277,7 +312,7 @@ impl Run {
                 tokio::select! {
                     biased;
                     () = is_due.notified() => {}
-                    () = self.branches.pause() => {}
+                    () = self.pause(None) => {}
                 }
                 waited = Box::pin(self.poll(name, &awaited, until_ms)).await;
             }

@@ -80,9 +80,7 @@ pub(crate) fn value_of(State { version, data }: State) -> Value {
 
 /// The maps and logs of the program, without those in which funk keeps steps, rejected messages and traces.
 pub(crate) fn own_collections(head: &Head) -> impl Iterator<Item = (Named<&str>, Collection)> {
-    let is_own = |name: &str| {
-        steps::job_of(name).is_none() && ![steps::SHARED_MAP, rejected::MAP, TRACES].contains(&name)
-    };
+    let is_own = |name: &str| !steps::is_job_map(name) && ![rejected::MAP, TRACES].contains(&name);
     let maps = head.maps.iter().filter(move |(name, _)| is_own(name));
     let all = maps
         .map(|map| (false, map))

@@ -9,7 +9,8 @@ use super::{Admission, Admitted, Attempt, BlobRef, KIND, KindName, Pace, check};
 use crate::api::entities::EntitiesBuilder;
 use crate::engine::Due;
 use crate::engine::inbox::Duty;
-use crate::format::record::State;
+use crate::format::record::{BYTES_VERSION, State};
+use crate::format::steps::UNREAD_MESSAGE;
 use crate::shell::execution::{Execution, Returned};
 use crate::shell::registry::{Handle, Handled, Handler, OnRejected, Registered, Schema};
 use crate::types::error::Error;
@@ -104,6 +105,20 @@ impl EntitiesBuilder {
             handle: Box::new(Inbox(on_message.clone())),
         };
         self.kinds.handlers.insert(MESSAGE, handler);
+        let inbox = on_message.clone();
+        // It has the form of the SDKs' messages.
+        let on_unread = move |job: String| -> Handled {
+            let notice =
+                serde_json::json!({"type": UNREAD_MESSAGE, "version": 1, "data": {"job": job}});
+            let message = State {
+                version: BYTES_VERSION,
+                data: notice.to_string().into(),
+            };
+            Box::pin(deliver(inbox.clone(), message, None))
+        };
+        self.kinds
+            .unread
+            .insert(KIND.to_owned(), Box::new(on_unread));
         let on_rejected: Box<OnRejected> = Box::new(move |_, notice| {
             let (kind, key) = notice.receiver.as_entity().unwrap_or_default();
             let by = RejectedBy {

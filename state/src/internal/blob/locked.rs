@@ -16,7 +16,6 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::Transaction;
 use crate::shell::transaction::access::{self, Reader, Write as _, Writer};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::retry::RetryPolicy;
 
 /// A locked entity, with changes that are not committed. Dropping it discards them and releases the lock.
 pub struct Blob {
@@ -138,19 +137,16 @@ impl Blob {
         );
     }
 
-    /// Starts a job, in place of one with that name.
-    pub fn start_job(&mut self, name: &str, policy: Option<RetryPolicy>) {
-        self.writer().start_job(name, policy);
+    /// Discards all changes, and keeps the lock.
+    pub fn revert(&mut self) {
+        self.transaction.draft_mut().revert(self.stored.clone());
+        self.derived.clear();
+        self.is_written = false;
     }
 
     /// Whether a job of this name has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
         self.content().head().jobs.contains_key(name)
-    }
-
-    /// Cancels a job, if there is one.
-    pub fn cancel_job(&mut self, name: &str) {
-        self.writer().end_job(name);
     }
 
     /// Whether this transaction has cancelled a job, started it anew, or made it wait.

@@ -21,11 +21,13 @@ use http::Response;
 
 use crate::api::collections::Readable;
 use crate::api::entities::Entities;
-pub use crate::engine::jobs::Failed;
+pub use crate::engine::jobs::attempt::Due;
+pub use crate::engine::jobs::record::Failed;
+pub use crate::engine::jobs::tries::Plan;
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
-pub use crate::format::steps::{Source, StoredError};
+pub use crate::format::steps::{IfUnread, Source, StoredError};
 pub use crate::http::fingerprint::await_fingerprint;
 pub use crate::http::following::Begun;
 use crate::http::following::grant;
@@ -38,8 +40,10 @@ pub use crate::shell::records::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
 use crate::shell::transaction::access::{self, Reader};
 pub use crate::shell::transaction::attempt::Attempt;
+pub use crate::shell::transaction::changes::JobChange;
 pub use crate::shell::transaction::steps::replay::Outcomes;
-pub use crate::shell::transaction::steps::results::Step;
+pub use crate::shell::transaction::steps::results::{Caller, Step};
+pub use crate::shell::transaction::steps::signals::Signal;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;

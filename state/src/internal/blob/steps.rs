@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Attempt, Awaited, Blob, Outcomes, Source, Step, StoredError, Waited};
+use super::{
+    Attempt, Awaited, Blob, Caller, JobChange, Outcomes, Plan, Signal, Step, StoredError, Waited,
+};
 use crate::api::client::EntityClient;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::step_row;
 use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
-use crate::types::retry::{JobOutcome, RetryPolicy};
+use crate::types::retry::JobOutcome;
 
 fn stored(data: Bytes) -> State {
     State {
@@ -60,29 +62,25 @@ impl Blob {
 
     /// The id of a step, if it has begun.
     pub async fn begun_id(&mut self, job: &Attempt, name: &str) -> Result<Option<String>, Error> {
-        self.steps().begun_id(&job.name, name).await
+        self.steps().begun_id(job, name).await
     }
 
-    /// Begins a step. Only a program that `reports_errors` gets a stored error, or waits for a retry.
+    /// Begins a try of a step, unless it has an outcome or has to wait.
     pub async fn begin_step(
         &mut self,
         job: &Attempt,
         name: &str,
-        reports_errors: bool,
+        caller: Caller,
     ) -> Result<Step<Bytes>, Error> {
-        let begun = match reports_errors {
-            true => self.steps().begin_or_replay(job, name).await?,
-            false => self.steps().begin_step(job, name, false).await?,
-        };
-        Ok(match begun {
+        Ok(match self.steps().begin_step(job, name, caller).await? {
             Step::Done(result) => Step::Done(result.data),
-            Step::New(id) => Step::New(id),
+            Step::New(id, number) => Step::New(id, number),
             Step::Failed(error) => Step::Failed(error),
             Step::Pending => Step::Pending,
         })
     }
 
-    /// Stores the result of a step. After the commit, call [`Attempt::note_progress`] or [`Attempt::unmark`].
+    /// Stores the result of a step. After the commit, call [`Attempt::note_progress`] or [`Attempt::reopen_step`].
     pub async fn finish_step(
         &mut self,
         job: &Attempt,
@@ -92,20 +90,42 @@ impl Blob {
         self.steps().finish_step(job, name, stored(result)).await
     }
 
-    /// Reports the error of a step's action. Returns whether the policy retries the step.
+    /// Reports the error of a step's action. Returns whether the plan retries the step.
     pub async fn fail_step(
         &mut self,
         job: &Attempt,
         name: &str,
         error: Option<StoredError>,
-        policy: Option<RetryPolicy>,
+        plan: Option<Plan>,
     ) -> Result<bool, Error> {
-        self.steps().fail_step(job, name, error, policy).await
+        self.steps().fail_step(job, name, error, plan).await
     }
 
-    /// Stores the errors that the job has handled. Call it once before a commit that is no step or wait.
-    pub async fn store_errors(&mut self, job: &Attempt) -> Result<(), Error> {
-        self.steps().store_errors(job, None).await
+    /// Stores what the attempt has noted, such as the errors that the job has handled. Call it once before a commit that is no step or wait.
+    pub async fn store_notes(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().store_notes(job, None).await
+    }
+
+    /// Starts, ensures or cancels a job.
+    pub async fn change_job(&mut self, job: &str, change: JobChange) -> Result<(), Error> {
+        let mut steps = self.steps();
+        steps.writer.change_job(job, change);
+        steps.apply_queued().await
+    }
+
+    /// Makes this transaction end the job, whose attempt has succeeded.
+    pub async fn finish_job(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().finish_job(job).await
+    }
+
+    /// Has the job kept when the handler of its failure ends, perhaps only if a policy has run out.
+    pub async fn keep_steps(&mut self, job: &Attempt, if_exhausted: bool) -> Result<(), Error> {
+        self.steps().keep_steps(job, if_exhausted).await
+    }
+
+    /// Lets a kept job run again. Returns whether there was one.
+    pub async fn resume_job(&mut self, job: &str) -> Result<bool, Error> {
+        self.steps().resume_job(job).await
     }
 
     /// Decides a wait that lasts until a time since 1970, if it can.
@@ -141,13 +161,27 @@ impl Blob {
     }
 
     /// Sends a job a signal or an event. Returns whether it was accepted.
-    pub async fn signal(&mut self, job: &str, source: Source, value: Bytes) -> Result<bool, Error> {
-        self.steps().signal(job, source, stored(value)).await
+    pub async fn signal(&mut self, job: &str, signal: Signal<Bytes>) -> Result<bool, Error> {
+        let signal = Signal {
+            source: signal.source,
+            value: stored(signal.value),
+            if_unread: signal.if_unread,
+        };
+        self.steps().signal(job, signal).await
     }
 
     /// Removes and returns some signals that jobs of this name have not consumed, with their names.
-    pub async fn take_unread(&mut self, job: &str) -> Result<Vec<(String, Bytes)>, Error> {
-        let taken = self.steps().take_unread(job).await?;
+    ///
+    /// `only_next` is for the handler of the message that hands them back.
+    pub async fn take_unread(
+        &mut self,
+        job: &str,
+        only_next: bool,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        let taken = match only_next {
+            true => Vec::from_iter(self.steps().take_next_unread(job).await?),
+            false => self.steps().take_unread(job).await?,
+        };
         Ok(taken
             .into_iter()
             .map(|(name, value)| (name, value.data))

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::Options;
 use super::lines::Line;
 use crate::format::record::{Content, RecordKey, State};
-use crate::format::steps::{SHARED_MAP, job_of};
+use crate::format::steps::is_job_map;
 use crate::types::error::Error;
 use crate::types::limits::{MAX_COLLECTIONS, MAX_ITEM_BYTES, MAX_NAME_BYTES, MAX_ROW_BYTES};
 use crate::wire::{Import, MAX_IMPORTED_INDEX};
@@ -161,7 +161,7 @@ impl Plan {
             }
             Import::Map { name, rows, .. } => {
                 plan.has_rows = true;
-                if job_of(&name).is_none() && name != SHARED_MAP {
+                if !is_job_map(&name) {
                     plan.collection(&name, false)?;
                 }
                 rows.iter()

@@ -64,6 +64,16 @@ impl Gateway {
         self.check_version("the feed and the archive", since::WORKFLOWS)
     }
 
+    /// Fails unless all nodes have the rules W14 and W15, and the store can list what they note.
+    pub(crate) fn check_kept_jobs(&self) -> Result<(), Error> {
+        self.check_indexes()?;
+        self.check_version("kept jobs", since::KEPT_JOBS)
+    }
+
+    pub(crate) fn keeps_jobs(&self) -> bool {
+        self.check_kept_jobs().is_ok()
+    }
+
     pub(crate) fn has_workflows(&self) -> bool {
         self.check_workflows().is_ok()
     }

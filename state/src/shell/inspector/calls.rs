@@ -7,24 +7,20 @@ use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
 use super::Inspector;
+use super::jobs::Repair;
 use crate::engine::Access;
-use crate::engine::jobs::JobRecord;
-use crate::engine::rows::{ONLY, Row};
-use crate::format::feed::changes::TRACES;
+use crate::engine::rows::Row;
 use crate::format::head::Head;
+use crate::format::job_notes::List;
 use crate::format::key_type::KeyType;
-use crate::format::keys::{last_number, prefixed};
-use crate::format::record::{Content, Record, RecordKey};
-use crate::format::steps::{Deadline, Source, wait_row};
-use crate::lock;
+use crate::format::keys::prefixed;
+use crate::format::record::{Content, RecordKey};
 use crate::shell::records::reads::Layers;
-use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
-use crate::types::error::{Error, ErrorKind};
-use crate::types::ids::JobId;
+use crate::types::error::Error;
 use crate::types::position::Position;
-use crate::wire::{Discarded, Import, Inspect, JobReport, encode};
+use crate::wire::{Discarded, Import, Inspect, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
@@ -36,19 +32,11 @@ fn needs_barrier(key_type: KeyType) -> bool {
     use KeyType::*;
     match key_type {
         Arrival => true,
-        // Other shards write these too, but operators only measure them.
+        // Other shards write these too, but operators only measure them. The lists of jobs are an exception.
         Term | Mark => false,
         Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Row | Garbage
         | Catalog | Period => false,
     }
-}
-
-#[derive(PartialEq)]
-enum Repair {
-    Retry,
-    Cancel,
-    /// With the reason.
-    Abort(String),
 }
 
 impl Inspector {
@@ -58,6 +46,10 @@ impl Inspector {
         key: &[u8],
         call: Inspect,
     ) -> Result<Bytes, Error> {
+        let repair = |kind: String, job: String, how, failed_ms| async move {
+            let entity = RecordKey::checked(&kind, key)?;
+            self.repair_job(owned, &entity, &job, how, failed_ms).await
+        };
         match call {
             Inspect::Scan(range) => Ok(encode(&self.first_rows(owned, range).await?)),
             Inspect::Keys(kind, after) => {
@@ -84,27 +76,23 @@ impl Inspector {
                     .await?;
                 Ok(encode(&discarded))
             }
-            Inspect::RetryJob(kind, job) => {
-                self.repair_job(owned, &RecordKey::checked(&kind, key)?, &job, Repair::Retry)
-                    .await
-            }
-            Inspect::CancelJob(kind, job) => {
-                self.repair_job(
-                    owned,
-                    &RecordKey::checked(&kind, key)?,
-                    &job,
-                    Repair::Cancel,
-                )
-                .await
-            }
+            Inspect::RetryJob(kind, job) => repair(kind, job, Repair::Retry, None).await,
+            Inspect::CancelJob(kind, job) => repair(kind, job, Repair::Cancel, None).await,
             Inspect::AbortJob(kind, job, reason) => {
-                self.repair_job(
-                    owned,
-                    &RecordKey::checked(&kind, key)?,
-                    &job,
-                    Repair::Abort(reason),
-                )
-                .await
+                repair(kind, job, Repair::Abort(reason), None).await
+            }
+            Inspect::EndFailure {
+                kind,
+                job,
+                failed_ms,
+                resumes,
+            } => {
+                let how = if resumes {
+                    Repair::Retry
+                } else {
+                    Repair::Cancel
+                };
+                repair(kind, job, how, Some(failed_ms)).await
             }
             Inspect::RepeatTimer(kind, name, rule) => {
                 self.kinds.by_name(&kind)?;
@@ -158,7 +146,7 @@ impl Inspector {
         self.records
             .hold(owned, &RecordKey::checked("", b"")?, Access::Read)
             .await?;
-        if KeyType::of(&range.start).is_some_and(needs_barrier) {
+        if KeyType::of(&range.start).is_some_and(needs_barrier) || List::holds(&range.start) {
             self.records.barrier().await?;
         }
         let mut scan = Scan::new(owned.shard, range, ROWS_PER_PAGE);
@@ -167,96 +155,6 @@ impl Inspector {
             .read_step(owned, &mut scan, Layers::default())
             .await?;
         Ok((rows, scan.range))
-    }
-
-    /// `None` if the job has lost the id of this record.
-    async fn report_job(
-        &self,
-        owned: OwnedShard,
-        (key, value): Row,
-    ) -> Result<Option<JobReport>, Error> {
-        let job = RecordKey(key);
-        let is_job = matches!(job.key_type(), Some(KeyType::Job | KeyType::Waiting));
-        let Some((entity, _)) = job.as_part().filter(|_| is_job) else {
-            return Ok(None);
-        };
-        let record = JobRecord::of(&Record::decode(&value).unwrap_or_default().content);
-        let running = self.scheduler.running.attempt(&job);
-        let mut report = JobReport {
-            entity: entity.clone(),
-            name: String::new(),
-            timer: record.timer,
-            is_running: running.is_some(),
-            attempt: record.attempt(),
-            step: running.map_or(record.progress.step, |running| {
-                lock(&running.notes).step.clone()
-            }),
-            wait: None,
-            failure: None,
-            last_error: record.progress.error,
-        };
-        let named = async {
-            let content = self.records.snapshot(owned, &entity).await?;
-            let Some(name) = content.head().job_name(JobId(last_number(&job.0))) else {
-                return Ok(false);
-            };
-            let reader = Reader::unlocked(&self.records, owned, &entity, &content);
-            report.name = name.clone();
-            report.wait = content.head().waits.get(name).cloned();
-            if let Some(wait) = &mut report.wait
-                && let Some(deadline) = reader
-                    .job_json::<Deadline>(name, &wait_row(&wait.name))
-                    .await?
-                && !deadline.sources.is_empty()
-            {
-                wait.takes_signal = true;
-                wait.name = Vec::from_iter(deadline.sources.iter().map(Source::name)).join(" or ");
-            }
-            report.failure = reader.failure(name).await?;
-            Ok::<_, Error>(true)
-        };
-        match named.await {
-            Ok(false) => return Ok(None),
-            Ok(true) if report.last_error.is_some() => {}
-            Ok(true) => report.last_error = self.scheduler.timer_errors.last(&job, ONLY),
-            Err(error) if error.kind() == ErrorKind::Unreadable => {
-                report.last_error = Some(error.to_string());
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(Some(report))
-    }
-
-    async fn repair_job(
-        &self,
-        owned: OwnedShard,
-        entity: &RecordKey,
-        job: &str,
-        repair: Repair,
-    ) -> Result<Bytes, Error> {
-        let mut transaction = Transaction::open(&self.records, owned, entity, None).await?;
-        if !transaction.draft().content.head().jobs.contains_key(job) {
-            return Ok(encode(&false));
-        }
-        let mut steps = transaction.draft_mut().steps(&self.records);
-        let cancels = repair == Repair::Cancel;
-        match repair {
-            Repair::Cancel => _ = steps.writer.end_job(job),
-            Repair::Abort(reason) => _ = steps.fail_job(job, &reason).await?,
-            Repair::Retry => {
-                steps.skip_backoffs(job, None).await?;
-                steps.writer.renew_job(job, None);
-            }
-        }
-        let mut writer = steps.writer;
-        if cancels && writer.content.head().maps.contains_key(TRACES) {
-            writer.put(TRACES, format!("jobs/{job}").as_bytes(), None);
-        }
-        transaction.commit(&self.records, Commit::default()).await?;
-        if cancels {
-            tracing::warn!(node = %self.node.name(), %entity, job, "an operator has cancelled a job");
-        }
-        Ok(encode(&true))
     }
 
     async fn unblock(

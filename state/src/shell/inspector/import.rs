@@ -12,7 +12,7 @@ use crate::engine::rows::Outgoing;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::index::{EXPLICIT, IndexId};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
-use crate::format::steps::job_of;
+use crate::format::steps::{SHARED_MAP, job_of, kept_job_of, kept_map_of};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::records::Records;
@@ -78,6 +78,15 @@ impl Inspector {
             self.gateway.check_sections(FEATURE)?;
             // Steps without their job would never be deleted (rule W5).
             if !content.head().is_steps(name) {
+                return Ok(());
+            }
+        }
+        if let Import::Map { name, .. } = &import
+            && let Some(job) = kept_job_of(name)
+        {
+            self.gateway.check_kept_jobs()?;
+            // A job is running or kept, never both.
+            if content.head().jobs.contains_key(job) {
                 return Ok(());
             }
         }
@@ -192,8 +201,14 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             }
             new.maps.retain(|name, _| {
                 let has_owner = job_of(name).is_none_or(|job| named.jobs.contains_key(job));
-                named.maps.contains_key(name) && has_owner
+                let is_replaced = kept_job_of(name).is_some_and(|job| named.jobs.contains_key(job));
+                named.maps.contains_key(name) && has_owner && !is_replaced
             });
+            // The notes about jobs stay with the rows that they are derived from.
+            (new.kept, new.left) = (old.kept.clone(), old.left.clone());
+            new.kept
+                .retain(|job, _| new.maps.contains_key(&kept_map_of(job)));
+            new.left.retain(|_, _| new.maps.contains_key(SHARED_MAP));
             for (name, log) in named.logs {
                 let kept = old
                     .logs
@@ -225,10 +240,19 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             rows,
         } => {
             if is_first {
-                writer.clear(|head| head.maps.remove(&name));
+                writer.clear(|head| {
+                    head.kept.retain(|job, _| kept_job_of(&name) != Some(job));
+                    head.left.retain(|_, _| name != SHARED_MAP);
+                    head.maps.remove(&name)
+                });
             }
-            rows.into_iter()
-                .for_each(|(item, value)| writer.put(&name, &item, Some(Ok(value))));
+            let keeps_jobs = records.gateway.keeps_jobs();
+            for (item, value) in rows {
+                if keeps_jobs {
+                    writer.derive_note(&name, &item, &value);
+                }
+                writer.put(&name, &item, Some(Ok(value)));
+            }
         }
         Import::Log {
             name,

@@ -3,6 +3,7 @@
 mod calls;
 mod entities;
 pub(super) mod import;
+mod jobs;
 
 use std::sync::Arc;
 

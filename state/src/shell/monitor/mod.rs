@@ -1,5 +1,6 @@
 //! [`Monitor`]: reports the entities in the node's status, conditions and gauges.
 
+mod job_notes;
 mod survey;
 
 use std::sync::{Arc, Mutex};

@@ -80,7 +80,7 @@ impl Monitor {
     }
 
     /// Unlike `Gateway::request`, it leaves the store's health alone: a slow survey must not move shards.
-    async fn query<T>(&self, request: Pending<'_, T>) -> Option<T> {
+    pub(super) async fn query<T>(&self, request: Pending<'_, T>) -> Option<T> {
         let environment = self.node.environment();
         environment.timeout(REQUEST_TIMEOUT, request).await?.ok()
     }

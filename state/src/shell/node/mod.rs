@@ -13,6 +13,7 @@ use funk::runtime::Environment;
 use funk::{Cluster, NodeId};
 
 use crate::engine::Now;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::call_ids::CallIds;
 use clock::Clock;
@@ -23,6 +24,9 @@ use traffic::Traffic;
 /// How long timers, messages and jobs are held for the lease to return (rule S6b). A node that is cut off never learns that its shards
 /// have moved, and its program should soon stop a job that another node has started again.
 pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
+/// How long after the preparation of a move its shard's jobs stay held, because the drain has yet to begin (rule W17).
+pub(crate) const DEPARTURE_MARGIN: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) awaits_restore: bool,
@@ -95,6 +99,13 @@ impl Node {
 
     pub(super) fn name(&self) -> &NodeId {
         &self.started().name
+    }
+
+    /// If a planned move of this shard is being prepared: when its jobs continue here, unless it has moved by then (rule W17).
+    pub(crate) fn departure(&self, owned: funk::OwnedShard) -> Option<funk::time::Time> {
+        let until = self.cluster().ok()?.departure(owned)? + DEPARTURE_MARGIN;
+        let is_current = until > self.environment().now() && !mutated(Mutant::MoveCutsStepsOff);
+        is_current.then_some(until)
     }
 
     pub(crate) fn environment(&self) -> &Environment {

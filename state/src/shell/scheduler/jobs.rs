@@ -7,18 +7,20 @@ use std::time::Duration;
 use funk::{OwnedShard, ShardGuard};
 use funk_history::trace::{Handler, Source, Stage, Trace};
 use futures_util::FutureExt;
+use futures_util::future::try_join;
 
 use super::Scheduler;
 use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
-use crate::engine::jobs::{Failed, JobRecord};
+use crate::engine::jobs::record::{Failed, JobRecord};
 use crate::engine::rows::ONLY;
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
-use crate::format::record::RecordKey;
-use crate::format::steps::{Progress, RETRY};
+use crate::format::record::{Content, RecordKey};
+use crate::format::steps::{Progress, RETRY, VERSION};
+use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
 use crate::shell::node::counters::Count;
@@ -33,7 +35,6 @@ use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::retry::{RetryPolicy, shortened};
-use crate::{later, lock};
 
 /// How long a job waits while too many are due on its node, or its entity cannot be read or changed.
 const DEFERRAL: Duration = Duration::from_secs(10);
@@ -52,10 +53,11 @@ struct Run<'a> {
 /// What the owner commits to a job's entity between two attempts.
 enum Change {
     Wake,
-    Fail(String),
+    /// The record says why.
+    Fail(Progress),
     Suspend,
     End,
-    StoreErrors,
+    StoreNotes,
     ForgetUnhandled,
 }
 
@@ -65,17 +67,20 @@ impl Change {
         steps.writer.changes.attempt = Some(attempt.id);
         match self {
             Self::Wake => steps.writer.renew_job(job, None),
-            Self::Fail(reason) => {
+            Self::Fail(progress) => {
+                let reason = progress.error.unwrap_or_default();
                 if !steps.fail_job(job, &reason).await? {
                     steps.writer.renew_job(job, None);
+                } else if progress.is_exhausted {
+                    steps.note_exhausted(job, progress.step.as_deref())?;
                 }
             }
             Self::Suspend => {
-                steps.store_errors(attempt, None).await?;
+                steps.store_notes(attempt, None).await?;
                 steps.begin_waiting(attempt).await?;
             }
-            Self::End => _ = steps.writer.end_job(job),
-            Self::StoreErrors => steps.store_errors(attempt, None).await?,
+            Self::End => steps.finish_job(attempt).await?,
+            Self::StoreNotes => steps.store_notes(attempt, None).await?,
             Self::ForgetUnhandled => steps.forget_unhandled(attempt).await?,
         }
         Ok(())
@@ -158,9 +163,9 @@ impl Run<'_> {
             1 => reader.job_row(name, RETRY).await?.is_none(),
             _ => true,
         };
-        let failure = match has_rows {
-            true => reader.failure(name).await?,
-            false => None,
+        let (failure, version) = match has_rows {
+            true => try_join(reader.failure(name), reader.job_json(name, VERSION)).await?,
+            false => (None, None),
         };
         let job = self
             .read()
@@ -169,9 +174,11 @@ impl Run<'_> {
             name: name.clone(),
             number: job.attempt(),
             failure,
+            version: has_rows.then(|| version.unwrap_or(1)),
+            node: self.scheduler.node.clone(),
             id: self.id,
             has_workflows: self.scheduler.gateway.has_workflows(),
-            notes: Default::default(),
+            state: Default::default(),
             stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
             progressed: Default::default(),
         }))
@@ -183,8 +190,7 @@ impl Run<'_> {
             return self.replace(&attempt, Change::Wake).await;
         }
         if progress.is_final {
-            let reason = progress.error.unwrap_or_default();
-            return self.replace(&attempt, Change::Fail(reason)).await;
+            return self.replace(&attempt, Change::Fail(progress)).await;
         }
         // Under its own epoch, only a reset, a suspension or an expired lease can have cut an attempt off.
         let epoch = self.owned.epoch.0;
@@ -201,7 +207,7 @@ impl Run<'_> {
         let ended = tokio::select! {
             biased;
             () = guard.draining() => None,
-            removed = self.removed() => return removed.and_then(|()| self.delete()),
+            removed = self.watch_entity(&attempt) => return removed.and_then(|()| self.delete()),
             result = self.attempt(&attempt) => Some(result?),
         };
         match ended {
@@ -217,14 +223,14 @@ impl Run<'_> {
     async fn succeeded(&self, attempt: &Attempt) -> Option<()> {
         let mut record = self.read()?;
         let is_suspended = attempt.is_suspended();
-        let has_wait = lock(&attempt.notes).wait.is_some();
+        let (retry, has_wait) = attempt.read(|state| (state.first_retry(), state.wait().is_some()));
         // A step that fails keeps the job's record, where operators and the survey see it.
-        if let Some((step, begun)) = attempt.first_retry()
+        if let Some((step, begun)) = retry
             && is_suspended
             && !has_wait
             && begun.error.is_some()
         {
-            if !self.apply(attempt, Change::StoreErrors).await? {
+            if !self.apply(attempt, Change::StoreNotes).await? {
                 return self.delete();
             }
             record.await_retry(step, begun);
@@ -256,6 +262,10 @@ impl Run<'_> {
     async fn attempt(&self, attempt: &Arc<Attempt>) -> Option<Result<(), String>> {
         let scheduler = self.scheduler;
         let node = &self.scheduler.node;
+        // Rule W17. The drain ends this wait.
+        while let Some(until) = node.departure(self.owned) {
+            node.environment().sleep_until(until).await;
+        }
         let _permit = scheduler.await_job_permit(self.class).await?;
         let _worker = scheduler.await_worker(Background::Job, self.class).await?;
         // An import may have begun while it waited (rule O7).
@@ -267,7 +277,9 @@ impl Run<'_> {
         node.counters().count(Count::JobStarted);
         let key = &self.record.hold.key;
         let now = scheduler.node.now().lease;
-        let _running = scheduler.running.run(key, now, attempt.clone());
+        let _running = scheduler
+            .running
+            .run(self.owned.shard, key, now, attempt.clone());
         let has_crashed = self.read()?.progress.crashes > 0;
         let recovery = async {
             if has_crashed {
@@ -318,7 +330,7 @@ impl Run<'_> {
         match &result {
             Err(reason) => trace.note(|| Stage::Failed(reason.clone())),
             Ok(()) if attempt.is_suspended() => trace.note(|| {
-                let wait = lock(&attempt.notes).wait.clone();
+                let wait = attempt.read(|state| state.wait().cloned());
                 Stage::Ended(format!(
                     "waits for {}",
                     wait.as_ref().map_or("a retry", |wait| &wait.name)
@@ -337,8 +349,8 @@ impl Run<'_> {
         let scheduler = self.scheduler;
         let node = &self.scheduler.node;
         self.record.sync_shard().await.ok()?;
-        let has_unhandled = !lock(&attempt.notes).unhandled.is_empty();
-        if has_unhandled {
+        let has_unhandled = attempt.read(|state| !state.errors.unhandled().is_empty());
+        if has_unhandled || attempt.read(|state| !state.errors.uncounted().is_empty()) {
             self.apply(attempt, Change::ForgetUnhandled).await?;
         }
         let content = scheduler
@@ -349,21 +361,18 @@ impl Run<'_> {
         if content.head().job_name(self.id).is_none() {
             return self.delete();
         }
-        let (mut how, step) = {
-            let notes = lock(&attempt.notes);
-            (notes.failed, notes.step.clone())
-        };
+        let (mut how, step) =
+            attempt.read(|state| (state.failure(), state.last_step().map(str::to_owned)));
         let mut policy = RetryPolicy::default();
         // The handler of a failure must succeed in the end (rule W4).
         if attempt.failure.is_none() && self.keeps_progress() {
             let reader = Reader::unlocked(&scheduler.records, self.owned, &self.entity, &content);
             policy = reader.retry_policy(&attempt.name).await.ok()?;
-        } else if how == Failed::ForGood {
+        } else if how.is_final() {
             how = Failed::Retryably;
         }
-        let replayed = lock(&attempt.notes)
-            .replayed
-            .clone()
+        let replayed = attempt
+            .read(|state| state.errors.replayed().map(str::to_owned))
             .filter(|_| !has_unhandled && how == Failed::Retryably);
         let reason = &*shortened(&match (attempt.given_up(), replayed) {
             (Some(reason), _) => reason,
@@ -401,8 +410,8 @@ impl Run<'_> {
         Some(())
     }
 
-    /// Completes once the entity has durably lost the job's id, or with `None` after a reset.
-    async fn removed(&self) -> Option<()> {
+    /// Completes once the entity has durably lost the job's id, or with `None` after a reset. Meanwhile it tells the attempt of signals.
+    async fn watch_entity(&self, attempt: &Attempt) -> Option<()> {
         let mut seen = Seen::default();
         loop {
             let topics = self.record.shard.await_news(&mut seen).await;
@@ -417,7 +426,21 @@ impl Run<'_> {
                 if content.head().job_name(self.id).is_none() {
                     return Some(());
                 }
+                self.look_for_signals(attempt, &content).await;
             }
+        }
+    }
+
+    /// Rule W8: a wait that is pending beside running steps asks again once its signal has come.
+    ///
+    /// The wait became pending under the entity's lock. So a signal that it has missed causes news after that.
+    async fn look_for_signals(&self, attempt: &Attempt, content: &Content) {
+        let sources = attempt.read(|state| state.wait().map(|wait| wait.sources()));
+        let reader = Reader::unlocked(&self.scheduler.records, self.owned, &self.entity, content);
+        let sources = sources.unwrap_or_default();
+        // After an error the wait's own transaction finds out.
+        if !matches!(reader.first_unread(&attempt.name, &sources).await, Ok(None)) {
+            attempt.update(|state| state.wake_wait());
         }
     }
 

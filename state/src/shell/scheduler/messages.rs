@@ -17,6 +17,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, last_number};
 use crate::format::record::RecordKey;
 use crate::format::rejected::{NOTICE, Notice, type_of};
+use crate::format::steps::UNREAD_MESSAGE;
 use crate::shell::execution::{Request, Returned};
 use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
@@ -261,6 +262,11 @@ impl Scheduler {
                 || Error::invalid(format!("the kind {kind:?} has no `on_rejected` for {name}"));
             let handler = self.kinds.on_rejected(kind, name).ok_or_else(missing)?;
             return Ok(handler(&self.kinds.handler(name)?.schema, notice));
+        }
+        if name == UNREAD_MESSAGE {
+            let missing = || Error::invalid(format!("the kind {kind:?} cannot get messages"));
+            let handler = self.kinds.on_unread(kind).ok_or_else(missing)?;
+            return Ok(handler(String::from_utf8_lossy(&message.body.data).into()));
         }
         let handler = self.kinds.handler(name)?;
         if handler.kind != self.kinds.registered_as(kind) {

@@ -23,7 +23,7 @@ use super::indexes::Indexes;
 use super::inspector::Inspector;
 use super::inspector::import::with_key;
 use super::monitor::Monitor;
-use super::node::{Node, Settings};
+use super::node::{DEPARTURE_MARGIN, Node, Settings};
 use super::pipeline::Pipeline;
 use super::records::Records;
 use super::records::locking::Outcome;
@@ -62,12 +62,16 @@ impl Service for EntityService {
         true
     }
 
-    /// There is no bulk: the hot records are few, and are the ones that change.
+    /// There is no bulk: the hot records are few, and are the ones that change. Asking for it lets running steps finish (rule W17).
     async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
-        let records = request
-            .is_final
-            .then(|| self.0.export_hot_records(request.owned));
-        Ok(records.flatten().map(Exported::whole))
+        if request.is_final {
+            return Ok(self
+                .0
+                .export_hot_records(request.owned)
+                .map(Exported::whole));
+        }
+        self.0.await_tries(request.owned).await;
+        Ok(None)
     }
 
     async fn acquire_with(
@@ -170,6 +174,7 @@ impl Server {
             Box::pin(shell.node.clone().compare_clocks()),
             Box::pin(shell.shards.clone().evict()),
             Box::pin(self.monitor.clone().survey_backlogs()),
+            Box::pin(self.monitor.clone().survey_job_notes()),
             Box::pin(self.monitor.clone().report()),
             Box::pin(self.indexes.clone().maintain_indexes()),
             Box::pin(schedules::set_all(shell.clone())),
@@ -198,6 +203,17 @@ impl Server {
         }
         let owned = self.shell.shards.matching(|shard| shard.epoch().is_some());
         self.shell.shards.owned.store(owned.len(), Relaxed);
+    }
+
+    /// The leader waits for this for at most `prepare_timeout`.
+    async fn await_tries(&self, owned: OwnedShard) {
+        let node = &self.shell.node;
+        if let Some(until) = node.departure(owned) {
+            let left = until.since(node.environment().now());
+            let ended = self.scheduler.running.await_tries(owned.shard);
+            let grace = left.saturating_sub(DEPARTURE_MARGIN);
+            node.environment().timeout(grace, ended).await;
+        }
     }
 
     /// To be called once the shard has drained. `None` if there is nothing to send.

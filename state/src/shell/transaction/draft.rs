@@ -4,7 +4,7 @@ use funk::OwnedShard;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::access::{Reader, Writer};
-use super::changes::Changes;
+use super::changes::{Changes, JobChange};
 use super::steps::Steps;
 use crate::engine::inbox::Duty;
 use crate::engine::{Hold, View};
@@ -110,9 +110,51 @@ impl Draft {
 
     /// Deletes the state, timers, collections, jobs and expiry. Messages are still sent.
     pub(crate) fn delete(&mut self) {
-        self.content = Content::default();
+        let head = std::mem::take(&mut self.content).head;
+        if !self.changes.edits.deletes_entity {
+            self.changes.deleted_head = head.filter(|head| !head.jobs.is_empty());
+        }
+        self.changes.queued_jobs.clear();
         self.changes.edits.discard(..);
         self.changes.edits.deletes_entity = true;
+    }
+
+    /// Discards all changes. `stored` is the content that was loaded.
+    #[cfg(feature = "http")]
+    pub(crate) fn revert(&mut self, stored: Content) {
+        self.content = stored;
+        self.changes = Changes {
+            attempt: self.changes.attempt,
+            ..Changes::default()
+        };
+    }
+
+    /// Whether a job of this name was started, and has neither ended nor been cancelled.
+    pub(crate) fn has_job(&self, job: &str) -> bool {
+        let mut queued = self.changes.queued_jobs.iter();
+        match queued.rfind(|(name, _)| name == job) {
+            Some((_, change)) => !matches!(change, JobChange::Cancel),
+            None => self.content.head().jobs.contains_key(job),
+        }
+    }
+
+    /// A deletion also ends the handlers of failures, which may have had something left to undo (rule W14).
+    async fn warn_of_compensations(&self, records: &Records) {
+        let Some(head) = self.changes.deleted_head.as_deref() else {
+            return;
+        };
+        let unchanged = Changes::default();
+        let stored = Reader {
+            head,
+            locked: Some((&self.lock, &unchanged)),
+            ..self.reader(records)
+        };
+        for (job, id) in &head.jobs {
+            if self.changes.attempt != Some(*id) && matches!(stored.failure(job).await, Ok(Some(_)))
+            {
+                tracing::warn!(node = %records.node.name(), entity = %self.key(), job, "an entity is deleted before the handler of its job's failure has ended");
+            }
+        }
     }
 
     /// Whether the draft concerns more than a state and timers.
@@ -126,7 +168,14 @@ impl Draft {
         records: &Records,
         duty: Option<&Duty>,
     ) -> Result<(), Error> {
+        self.steps(records).apply_queued().await?;
+        if self.changes.is_applying_jobs {
+            return Err(Error::invalid(
+                "a call about a job was cancelled before an earlier change of a job had been carried out; await it to its end",
+            ));
+        }
         self.changes.check()?;
+        self.warn_of_compensations(records).await;
         let edits = &self.changes.edits;
         // A mere deletion needs no store with rows.
         if !edits.is_empty() || self.content.head().needs_rows() {

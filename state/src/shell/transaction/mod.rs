@@ -6,11 +6,11 @@
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
 //! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
-//! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W12 |
+//! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W17 |
 
 pub(crate) mod access;
 pub(crate) mod attempt;
-mod changes;
+pub(crate) mod changes;
 pub(crate) mod draft;
 mod rejections;
 pub(crate) mod steps;

@@ -1,26 +1,21 @@
-//! The errors of steps, and the retries that their own policies allow (rules W6 and W7).
+//! Stores the errors and tries of steps, and whatever else an attempt has only noted (rules W6, W7 and W16).
 
 use super::{Steps, json, parse};
+use crate::engine::jobs::tries::Plan;
 use crate::format::record::State;
-use crate::format::steps::{BEGUN, Begun, StoredError, begun_row, error_row, error_rows, map_of};
+use crate::format::steps::{
+    BEGUN, Begun, FINAL, StoredError, VERSION, begun_row, error_row, error_rows, map_of,
+};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::{Attempt, check_name};
 use crate::types::error::Error;
 use crate::types::items::Items;
 use crate::types::limits::{MAX_STEP_ERROR_BYTES, MAX_STEPS};
-use crate::types::retry::{RetryPolicy, shortened};
+use crate::types::retry::shortened;
 
 /// So many rows of a job can be changed in one commit.
 const ROWS_PER_COMMIT: usize = 512;
-
-fn error_count(attempt: &Attempt, step: &str) -> u32 {
-    lock(&attempt.notes)
-        .error_counts
-        .get(step)
-        .copied()
-        .unwrap_or(0)
-}
 
 fn errors_from(step: &str, number: u32) -> Items {
     Items::prefix(error_rows(step)).from(error_row(step, number))
@@ -36,48 +31,95 @@ impl Steps<'_> {
         if lock(&attempt.stored).lacks(&error_rows(step)) {
             return Ok(None);
         }
-        let items = errors_from(step, error_count(attempt, step));
-        let rows = self.view().items(&map_of(&attempt.name), &items, 1).await?;
+        let number = attempt.read(|state| state.errors.count(step));
+        self.error_from(&attempt.name, step, number).await
+    }
+
+    async fn error_from(
+        &self,
+        job: &str,
+        step: &str,
+        number: u32,
+    ) -> Result<Option<StoredError>, Error> {
+        let items = errors_from(step, number);
+        let rows = self.view().items(&map_of(job), &items, 1).await?;
         rows.first()
             .map(|(_, row)| parse(State::of_row(row)?))
             .transpose()
     }
 
-    /// The job continues, so this stores the errors of all steps but the one that it retries. Call it at most once in a transaction: an
-    /// error counts as stored when its row is found.
-    pub(crate) async fn store_errors(
+    /// Deletes the errors of a step from this number on.
+    pub(super) async fn remove_errors(
+        &mut self,
+        job: &str,
+        step: &str,
+        number: u32,
+    ) -> Result<(), Error> {
+        let (map, items) = (map_of(job), errors_from(step, number));
+        for (item, _) in self.view().items(&map, &items, ROWS_PER_COMMIT).await? {
+            self.writer.put(&map, &item, None);
+        }
+        Ok(())
+    }
+
+    /// The job continues, so this stores what its attempt has noted: the errors of all steps but the one that it retries, their tries, and the version.
+    ///
+    /// Call it at most once in a transaction, because a note counts as stored when its row is found.
+    pub(crate) async fn store_notes(
         &mut self,
         attempt: &Attempt,
         retried: Option<&str>,
     ) -> Result<(), Error> {
+        self.apply_queued().await?;
         let job = &attempt.name;
-        if self.id_of(job) != Some(attempt.id) || mutated(Mutant::CaughtErrorForgotten) {
+        if self.id_of(job) != Some(attempt.id) || !attempt.read(|state| state.has_unstored()) {
             return Ok(());
         }
-        let unstored = lock(&attempt.notes).unstored.clone();
+        let unstored = attempt.read(|state| state.errors.unstored().clone());
         for ((step, number), error) in unstored {
-            if retried == Some(&step) {
+            if retried == Some(&step) || mutated(Mutant::CaughtErrorForgotten) {
                 continue;
             }
             let row = error_row(&step, number);
             match self.get(job, &row).await? {
-                Some(_) => _ = lock(&attempt.notes).unstored.remove(&(step, number)),
+                Some(_) => attempt.update(|state| state.errors.note_stored(step, number)),
                 None => self.put_own(attempt, &row, json(&error))?,
+            }
+        }
+        self.store_counts(attempt).await
+    }
+
+    /// Stores the numbers of failed tries, and the version that their marks were written under.
+    async fn store_counts(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        let job = &attempt.name;
+        for (step, tries) in attempt.read(|state| state.errors.uncounted().clone()) {
+            let row = begun_row(&step);
+            match self.view().job_json::<Begun>(job, &row).await? {
+                Some(begun) if begun.tries < tries => {
+                    self.put(job, &row, json(&Begun { tries, ..begun }))?
+                }
+                _ => attempt.update(|state| state.errors.note_counted(&step, tries)),
+            }
+        }
+        if let Some(version) = attempt.read(|state| state.unstored_version) {
+            match self.get(job, VERSION).await? {
+                Some(_) => attempt.update(|state| state.unstored_version = None),
+                None => self.put(job, VERSION, json(&version))?,
             }
         }
         Ok(())
     }
 
-    /// The action of a step has failed, or without an error wants to run again. Returns whether its policy retries it.
+    /// The action of a step has failed, or without an error wants to run again. Returns whether its plan retries it.
     pub(crate) async fn fail_step(
         &mut self,
         attempt: &Attempt,
         step: &str,
         mut error: Option<StoredError>,
-        policy: Option<RetryPolicy>,
+        plan: Option<Plan>,
     ) -> Result<bool, Error> {
         self.writer.records.gateway.check_workflows()?;
-        match policy {
+        match plan {
             Some(_) => self.check_usable(attempt, step)?,
             // A step may be cut off just after its result was stored.
             None => check_name(step)?,
@@ -90,86 +132,67 @@ impl Steps<'_> {
                 MAX_STEP_ERROR_BYTES,
             )?;
         }
-        if let Some(policy) = policy {
+        if let Some(plan) = plan {
             let message = error.as_ref().map(|error| error.message.clone());
-            if self
-                .plan_retry(&attempt.name, step, message, policy)
-                .await?
-            {
+            let is_retried = self.plan_retry(&attempt.name, step, message, plan).await?;
+            attempt.end_try(step);
+            if is_retried {
                 return Ok(true);
             }
         }
         let mut error =
             error.ok_or_else(|| Error::invalid("a step that is not retried needs an error"))?;
-        error.is_final = policy.is_some();
-        let number = error_count(attempt, step);
+        error.is_final = plan.is_some();
+        let (number, unstored) =
+            attempt.read(|state| (state.errors.count(step), state.errors.unstored().len()));
         if error.is_final {
             self.put_own(attempt, &error_row(step, number), json(&error))?;
         }
-        let unstored = lock(&attempt.notes).unstored.len();
         Error::check_size("the number of a job's errors", unstored, MAX_STEPS)?;
-        attempt.note_error(step, error);
+        attempt.update(|state| state.fail_step(step, error));
         Ok(false)
     }
 
-    /// Counts a failure. After the last attempt it returns `false`, and a further use of the step counts anew.
+    /// Counts a failure in the step's row. Returns whether it is tried again.
     async fn plan_retry(
         &mut self,
         job: &str,
         step: &str,
         error: Option<String>,
-        policy: RetryPolicy,
+        plan: Plan,
     ) -> Result<bool, Error> {
         let row = begun_row(step);
-        let earlier: Option<Begun> = self.view().job_json(job, &row).await?;
-        let earlier =
-            earlier.ok_or_else(|| Error::invalid(format!("the step {step:?} has not begun")))?;
-        let failures = earlier.failures.saturating_add(1);
-        if policy.is_last(failures) {
-            return self.put(job, &row, json(&Begun::default())).map(|()| false);
-        }
+        let begun: Option<Begun> = self.view().job_json(job, &row).await?;
+        let mut begun =
+            begun.ok_or_else(|| Error::invalid(format!("the step {step:?} has not begun")))?;
         let node = &self.writer.records.node;
-        if let Some(reason) = error.as_ref().filter(|_| failures.is_power_of_two()) {
+        let is_retried = begun.fail(error, plan, node.now_ms(), node.environment().next_seed());
+        let failures = begun.failures;
+        if let Some(reason) = begun.error.as_ref().filter(|_| failures.is_power_of_two()) {
             tracing::warn!(node = %node.name(), entity = %self.writer.key, job, step, failures, reason, "a step failed and will be retried");
         }
-        let retry_ms = RetryPolicy::due_ms(
-            node.now_ms(),
-            policy.delay_ms(earlier.failures),
-            node.environment().next_seed(),
-        );
-        self.put(
-            job,
-            &row,
-            json(&Begun {
-                failures,
-                retry_ms,
-                error,
-            }),
-        )?;
-        Ok(true)
+        self.put(job, &row, json(&begun)).map(|()| is_retried)
     }
 
-    /// Deletes the errors that have ended an attempt. If the policy of such a step allows no retry, the job gives up instead.
+    /// The attempt has failed. Deletes the errors that have ended it. If the policy of such a step allows no retry, the job fails for good instead.
     pub(crate) async fn forget_unhandled(&mut self, attempt: &Attempt) -> Result<(), Error> {
-        let map = map_of(&attempt.name);
-        let unhandled = lock(&attempt.notes).unhandled.clone();
-        for step in unhandled {
-            let items = errors_from(&step, error_count(attempt, &step).saturating_sub(1));
-            let rows = self.view().items(&map, &items, ROWS_PER_COMMIT).await?;
-            let first = rows
-                .first()
-                .and_then(|(_, row)| State::of_row(row).and_then(parse::<StoredError>).ok());
-            if let Some(error) = first.filter(|error| error.is_final && attempt.failure.is_none()) {
-                attempt.give_up(format!(
-                    "the last attempt of the step {step:?} has failed: {}",
-                    error.message
-                ));
+        let job = &attempt.name;
+        for (step, number) in attempt.read(|state| state.errors.unhandled()) {
+            let error = self.error_from(job, &step, number).await;
+            let error = error.or_else(|error| match error.kind() {
+                crate::ErrorKind::Unreadable => Ok(None),
+                _ => Err(error),
+            })?;
+            if let Some(error) = error.filter(|error| error.is_final && attempt.failure.is_none()) {
+                let message = error.message;
+                let reason = format!("the last attempt of the step {step:?} has failed: {message}");
+                attempt.update(|state| state.exhaust(&step, reason));
+                self.put(job, &[FINAL, &step].concat(), json(&number))?;
             } else if !mutated(Mutant::UnhandledErrorKept) {
-                rows.iter()
-                    .for_each(|(item, _)| self.writer.put(&map, item, None));
+                self.remove_errors(job, &step, number).await?;
             }
         }
-        Ok(())
+        self.store_counts(attempt).await
     }
 
     /// Makes the retries of a job's steps due, or that of one step. Returns whether any was waiting.

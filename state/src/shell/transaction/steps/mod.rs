@@ -2,18 +2,26 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`lifecycle`] | starts and ends jobs, and keeps their outcomes |
+//! | [`lifecycle`] | changes a job's name, id and map |
+//! | [`orders`] | starts, ends and aborts jobs, by the table of states |
+//! | [`kept`] | keeps failed jobs, and resumes them |
+//! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`results`] | begins and finishes steps |
 //! | [`signals`] | the signals and events that a job has yet to consume |
+//! | [`unread`] | those that it has left |
 //! | [`waits`] | waits, sleeps and races |
 
 mod errors;
+mod kept;
 mod lifecycle;
+mod orders;
+mod outcomes;
 pub(crate) mod replay;
 pub(crate) mod results;
-mod signals;
+pub(crate) mod signals;
+mod unread;
 pub(crate) mod waits;
 
 use bytes::Bytes;
@@ -134,6 +142,10 @@ impl Steps<'_> {
         self.writer
             .put(&map_of(job), item.as_bytes(), Some(Ok(value)));
         self.writer.changes.check()
+    }
+
+    fn remove(&mut self, job: &str, item: &str) {
+        self.writer.put(&map_of(job), item.as_bytes(), None);
     }
 
     fn id_of(&self, job: &str) -> Option<JobId> {

@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use super::{FEATURE, Steps, json, parse, text};
 use crate::format::record::{RecordKey, State};
-use crate::format::steps::{Begun, SEED, StoredError, begun_row, map_of, step_row};
+use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
@@ -14,13 +14,28 @@ use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::wire::encode;
 
+/// How soon a try that a planned move holds up asks again (rule W17).
+const MOVE_BACKOFF_MS: u64 = 100;
+
+/// Who begins a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub, dead_code))]
+pub enum Caller {
+    /// A program that reports no errors. It gets no stored error either, and never has to wait.
+    Plain,
+    /// A job's own code.
+    Job,
+    /// Rust's `update_once`, or a running try. A planned move holds up neither.
+    Urgent,
+}
+
 /// The beginning of a step.
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
 pub enum Step<T> {
     /// It has run before, with this result.
     Done(T),
-    /// It is to run, with this id.
-    New(String),
+    /// It is to run, with this id, as the try with this number.
+    New(String, u32),
     /// It has failed before, and the job has gone on.
     Failed(StoredError),
     /// It waits for its retry.
@@ -28,67 +43,86 @@ pub enum Step<T> {
 }
 
 impl Steps<'_> {
-    /// Begins a step of a program that reports the errors of its steps.
-    pub(crate) async fn begin_or_replay(
-        &mut self,
-        attempt: &Attempt,
-        name: &str,
-    ) -> Result<Step<State>, Error> {
-        self.check_usable(attempt, name)?;
-        lock(&attempt.notes).losers.remove(name);
-        // Asking again whether a retry is due does not mean that the job has gone on.
-        let was_pending = lock(&attempt.notes).backoffs.remove(name).is_some();
-        if !was_pending {
-            self.store_errors(attempt, Some(name)).await?;
-        }
-        if let Some(error) = self.stored_error(attempt, name).await? {
-            let mut notes = lock(&attempt.notes);
-            *notes.error_counts.entry(name.to_owned()).or_default() += 1;
-            notes.replayed = Some(name.to_owned());
-            return Ok(Step::Failed(error));
-        }
-        self.begin_step(attempt, name, true).await
-    }
-
-    /// A new step may run once the transaction is durable, because that stores its mark, and what its id is derived from.
+    /// A new try may run once the transaction is durable, because that stores its mark, and what its id is derived from.
     pub(crate) async fn begin_step(
         &mut self,
         attempt: &Attempt,
         name: &str,
-        awaits_retry: bool,
+        caller: Caller,
     ) -> Result<Step<State>, Error> {
+        self.apply_queued().await?;
         self.check_usable(attempt, name)?;
-        let job = &attempt.name;
+        if !attempt.update(|state| state.call_step(name)) {
+            self.store_notes(attempt, Some(name)).await?;
+        }
+        self.store_deadline_once(attempt).await?;
+        if caller != Caller::Plain
+            && let Some(error) = self.stored_error(attempt, name).await?
+        {
+            attempt.update(|state| state.errors.replay(name));
+            return Ok(Step::Failed(error));
+        }
         if let Some(result) = self.get_own(attempt, &step_row(name)).await?
             && !mutated(Mutant::StepRunsAgain)
         {
-            attempt.mark_used(name);
+            attempt.update(|state| state.use_name(name));
             return Ok(Step::Done(result));
         }
         let mark = self.get_own(attempt, &begun_row(name)).await?;
-        match mark.map(parse::<Begun>).transpose()? {
-            Some(begun)
-                if awaits_retry
-                    && begun.retry_ms > self.writer.records.node.now_ms()
-                    && !mutated(Mutant::StepIgnoresBackoff) =>
-            {
-                lock(&attempt.notes).backoffs.insert(name.to_owned(), begun);
-                return Ok(Step::Pending);
+        let mark = mark.map(parse::<Begun>).transpose()?;
+        if let Some(backoff) = self.backoff(mark.as_ref(), caller) {
+            attempt.update(|state| state.defer_step(name, backoff));
+            return Ok(Step::Pending);
+        }
+        if mark.is_none() {
+            self.check_room(&attempt.name, attempt.failure.is_some())?;
+            if !mutated(Mutant::BegunStepUnmarked) {
+                self.put_own(attempt, &begun_row(name), json(&Begun::default()))?;
             }
-            Some(_) => {}
-            None => {
-                self.check_room(job, attempt.failure.is_some())?;
-                if !mutated(Mutant::BegunStepUnmarked) {
-                    self.put_own(attempt, &begun_row(name), json(&Begun::default()))?;
-                }
-            }
+            self.note_handlers_own(attempt, name)?;
         }
         let mut seed = self.seed(attempt).await?;
         if mutated(Mutant::StepIdChanges) {
             seed = encode(&(seed, attempt.number));
         }
-        lock(&attempt.notes).step = Some(name.to_owned());
-        Ok(Step::New(step_id(self.writer.key, &seed, name)))
+        let id = self.id_of_step(attempt, seed, name).await?;
+        let number = mark.unwrap_or_default().try_number();
+        let reported = (caller != Caller::Plain).then_some(number);
+        attempt.update(|state| state.begin_try(name, reported));
+        Ok(Step::New(id, number))
+    }
+
+    /// Why a try cannot begin yet: its step waits for a retry, or the shard is about to move (rule W17).
+    fn backoff(&self, mark: Option<&Begun>, caller: Caller) -> Option<Begun> {
+        let node = &self.writer.records.node;
+        let now_ms = node.now_ms();
+        let retry = mark.filter(|begun| {
+            begun.retry_ms > now_ms
+                && caller != Caller::Plain
+                && !mutated(Mutant::StepIgnoresBackoff)
+        });
+        let is_held = caller == Caller::Job && node.departure(self.owned).is_some();
+        retry.cloned().or(is_held.then(|| Begun {
+            retry_ms: now_ms + MOVE_BACKOFF_MS,
+            ..Begun::default()
+        }))
+    }
+
+    /// The handler of a failure gets new ids after each resumption, or an outside service would take its requests for repeats.
+    async fn id_of_step(
+        &self,
+        attempt: &Attempt,
+        seed: Bytes,
+        name: &str,
+    ) -> Result<String, Error> {
+        let (job, mut seed) = (&attempt.name, Vec::from(seed));
+        if attempt.failure.is_some()
+            && let Some(resumed) = self.get(job, RESUMED).await?
+            && self.get(job, &[HANDLER, name].concat()).await?.is_some()
+        {
+            seed.extend(resumed.data);
+        }
+        Ok(step_id(self.writer.key, &seed, name))
     }
 
     /// A new seed is not remembered, because its transaction may fail.
@@ -113,6 +147,7 @@ impl Steps<'_> {
     ) -> Result<(), Error> {
         self.writer.records.gateway.check_sections(FEATURE)?;
         attempt.check_unused(name)?;
+        self.apply_queued().await?;
         let job = &attempt.name;
         let waits = self.writer.content.head().waits.contains_key(job);
         if waits || self.id_of(job) == Some(attempt.id) {
@@ -126,33 +161,33 @@ impl Steps<'_> {
             check_row(&result).map_err(|error| attempt.cannot_store(name, error))?;
             // The result takes the place of the mark, so the limit cannot reject an action that has run.
             match self.get(job, &begun_row(name)).await? {
-                Some(_) => self
-                    .writer
-                    .put(&map_of(job), begun_row(name).as_bytes(), None),
+                Some(_) => self.remove(job, &begun_row(name)),
                 None => self.check_room(job, attempt.failure.is_some())?,
             }
             self.put_own(attempt, &step_row(name), result)?;
-            lock(&attempt.notes)
-                .unstored
-                .retain(|(step, _), _| step != name);
-            attempt.mark_used(name);
+            attempt.update(|state| state.finish_step(name));
             self.count(Count::StepStored);
         }
         Ok(())
     }
 
     /// The id of a step that has begun, with or without a result.
-    pub(crate) async fn begun_id(&self, job: &str, name: &str) -> Result<Option<String>, Error> {
+    pub(crate) async fn begun_id(
+        &self,
+        attempt: &Attempt,
+        name: &str,
+    ) -> Result<Option<String>, Error> {
         self.writer.records.gateway.check_workflows()?;
+        let job = &attempt.name;
         if self.get(job, &begun_row(name)).await?.is_none()
             && self.get(job, &step_row(name)).await?.is_none()
         {
             return Ok(None);
         }
-        Ok(self
-            .get(job, SEED)
-            .await?
-            .map(|seed| step_id(self.writer.key, &seed.data, name)))
+        match self.get(job, SEED).await? {
+            Some(seed) => self.id_of_step(attempt, seed.data, name).await.map(Some),
+            None => Ok(None),
+        }
     }
 }
 

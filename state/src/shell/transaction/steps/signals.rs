@@ -1,52 +1,71 @@
-//! The signals and events that a job has yet to consume (rules W2 and W9).
+//! The signals and events that a job has yet to consume (rules W2, W9 and W16).
 
 use bytes::Bytes;
 
 use super::{FEATURE, Steps, json, parse};
-use crate::format::keys::prefixed;
+use crate::engine::jobs::lifecycle::{Phase, Recipient};
 use crate::format::record::State;
 use crate::format::steps::{
-    Deadline, FAILURE, Mailbox, SHARED_MAP, Source, mailbox_row, parse_unread, signal_row,
-    unread_rows, wait_row,
+    Deadline, IDLE, IfUnread, Mailbox, SHARED_MAP, Source, Successor, mailbox_row, parse_unread,
+    signal_row, successor_row, wait_row,
 };
 use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::check_name;
 use crate::types::error::Error;
 use crate::types::items::Items;
 use crate::types::limits::MAX_UNREAD_SIGNALS;
 
-/// So many unread signals are taken at once.
-const SIGNALS_PER_PAGE: usize = 1_000;
-
 /// A signal or an event in a job's mailbox.
-pub(super) struct Unread {
+pub(crate) struct Unread {
     pub(super) source: Source,
     pub(super) value: State,
     item: Bytes,
 }
 
-impl Steps<'_> {
-    async fn mailbox(&self, job: &str) -> Result<Option<Mailbox>, Error> {
-        self.view()
-            .one_row(SHARED_MAP, &mailbox_row(job))
-            .await?
-            .map(parse)
-            .transpose()
+/// A signal or an event that is being sent.
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+#[derive(Clone, Debug)]
+pub struct Signal<T> {
+    /// Its sort and its name.
+    pub source: Source,
+    /// What the job gets.
+    pub value: T,
+    /// What is to happen if the job ends without reading it.
+    pub if_unread: Option<IfUnread>,
+}
+
+impl Reader<'_> {
+    pub(super) async fn mailbox(&self, job: &str) -> Result<Option<Mailbox>, Error> {
+        let row = self.one_row(SHARED_MAP, &mailbox_row(job)).await?;
+        row.map(parse).transpose()
     }
 
     /// The signal or event that has arrived first among these.
-    pub(super) async fn first_unread(
+    pub(crate) async fn first_unread(
         &self,
         job: &str,
         sources: &[Source],
     ) -> Result<Option<Unread>, Error> {
-        let Some(mailbox) = self.mailbox(job).await? else {
+        if sources.is_empty() {
             return Ok(None);
-        };
+        }
+        match self.mailbox(job).await? {
+            Some(mailbox) => self.first_in(job, &mailbox, sources).await,
+            None => Ok(None),
+        }
+    }
+
+    async fn first_in(
+        &self,
+        job: &str,
+        mailbox: &Mailbox,
+        sources: &[Source],
+    ) -> Result<Option<Unread>, Error> {
         let mut first: Option<Unread> = None;
         for source in sources {
             let items = Items::prefix(mailbox.rows_of(job, source));
-            if let Some((item, row)) = self.view().items(SHARED_MAP, &items, 1).await?.pop()
+            if let Some((item, row)) = self.items(SHARED_MAP, &items, 1).await?.pop()
                 && first
                     .as_ref()
                     .is_none_or(|first| parse_unread(job, &item) < parse_unread(job, &first.item))
@@ -60,10 +79,25 @@ impl Steps<'_> {
         }
         Ok(first)
     }
+}
+
+impl Steps<'_> {
+    pub(super) fn put_mailbox(&mut self, job: &str, mailbox: &Mailbox) -> Result<(), Error> {
+        self.put_shared(mailbox_row(job), Some(json(mailbox)))
+    }
+
+    pub(super) async fn successor(&self, job: &str) -> Result<Option<Successor>, Error> {
+        let row = self.view().one_row(SHARED_MAP, &successor_row(job)).await?;
+        row.map(parse).transpose()
+    }
+
+    pub(super) fn put_successor(&mut self, job: &str, successor: &Successor) -> Result<(), Error> {
+        self.put_shared(successor_row(job), Some(json(successor)))
+    }
 
     pub(super) async fn remove_unread(&mut self, job: &str, unread: &Unread) -> Result<(), Error> {
-        let rest = self.mailbox(job).await?.filter(|mailbox| mailbox.len > 1);
-        let rest = rest.map(|mailbox| {
+        let rest = self.view().mailbox(job).await?;
+        let rest = rest.filter(|mailbox| mailbox.len > 1).map(|mailbox| {
             json(&Mailbox {
                 len: mailbox.len - 1,
                 ..mailbox
@@ -71,33 +105,6 @@ impl Steps<'_> {
         });
         self.put_shared(mailbox_row(job), rest)?;
         self.put_shared(&unread.item, None)
-    }
-
-    async fn add_unread(
-        &mut self,
-        job: &str,
-        source: &Source,
-        value: State,
-        is_awaited: bool,
-    ) -> Result<(), Error> {
-        let node = &self.writer.records.node;
-        let mut mailbox = self.mailbox(job).await?.unwrap_or_else(|| Mailbox {
-            id: format!("{:012x}{:016x}", node.now_ms(), node.new_id()),
-            next: 0,
-            len: 0,
-        });
-        // A job that is full must still be able to end its wait.
-        if !is_awaited {
-            Error::check_size(
-                "the number of signals and events that wait for one job",
-                mailbox.len.saturating_add(1),
-                MAX_UNREAD_SIGNALS,
-            )?;
-        }
-        self.put_shared(mailbox.next_item(job, source), Some(value))?;
-        mailbox.next = mailbox.next.saturating_add(1);
-        mailbox.len = mailbox.len.saturating_add(1);
-        self.put_shared(mailbox_row(job), Some(json(&mailbox)))
     }
 
     async fn is_awaited(&self, job: &str, source: &Source) -> Result<bool, Error> {
@@ -111,98 +118,143 @@ impl Steps<'_> {
         Ok(deadline.is_some_and(|deadline| deadline.sources.contains(source)))
     }
 
-    /// Whether the job has a signal of this name, or its wait has timed out.
+    /// Whether the job has consumed a signal of this name, or its wait has timed out.
     async fn is_decided(&self, job: &str, name: &str) -> Result<bool, Error> {
         let deadline: Option<Deadline> = self.view().job_json(job, &wait_row(name)).await?;
         Ok(deadline.is_some_and(|deadline| deadline.timed_out)
             && !mutated(Mutant::LateSignalAccepted)
-            || self.get(job, &signal_row(name)).await?.is_some()
-            || self
-                .first_unread(job, &[Source::Signal(name.to_owned())])
-                .await?
-                .is_some())
+            || self.get(job, &signal_row(name)).await?.is_some())
     }
 
     /// Returns whether the signal or event is accepted.
-    pub(crate) async fn signal(
+    pub(crate) async fn signal(&mut self, job: &str, signal: Signal<State>) -> Result<bool, Error> {
+        let gateway = &self.writer.records.gateway;
+        match signal.source {
+            Source::Event(_) => gateway.check_workflows()?,
+            _ => gateway.check_sections(FEATURE)?,
+        }
+        check_name(signal.source.name())?;
+        self.apply_queued().await?;
+        let is_awaited = self.is_awaited(job, &signal.source).await?;
+        let phase = match is_awaited {
+            // Either phase of a job that waits gives the same result, so this saves a read.
+            true => Phase::Running,
+            false => self.phase(job).await?,
+        };
+        match phase.recipient(is_awaited) {
+            Some(Recipient::Job) => self.signal_job(job, signal, is_awaited).await,
+            Some(Recipient::Successor) => self.signal_successor(job, signal).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn signal_job(
         &mut self,
         job: &str,
-        source: Source,
-        value: State,
+        signal: Signal<State>,
+        is_awaited: bool,
     ) -> Result<bool, Error> {
-        let gateway = &self.writer.records.gateway;
-        let is_event = matches!(source, Source::Event(_));
-        match is_event {
-            true => gateway.check_workflows()?,
-            false => gateway.check_sections(FEATURE)?,
-        }
-        check_name(source.name())?;
-        let is_awaited = self.is_awaited(job, &source).await?;
-        // After a failure, any other signal was meant for the job itself, which will never see it.
-        if self.id_of(job).is_none()
-            || (!is_awaited && self.get(job, FAILURE).await?.is_some())
-            || (!is_event && self.is_decided(job, source.name()).await?)
+        let source = signal.source.clone();
+        let mailbox = self.view().mailbox(job).await?;
+        let is_first = !self.has_unread(job, mailbox.as_ref(), &source).await?;
+        if let Source::Signal(name) = &source
+            && (!is_first || self.is_decided(job, name).await?)
         {
             return Ok(false);
         }
         if !is_awaited && mutated(Mutant::EarlySignalLost) {
             return Ok(true);
         }
-        if gateway.has_workflows() {
-            self.add_unread(job, &source, value, is_awaited).await?;
+        if self.writer.records.gateway.has_workflows() {
+            let mut mailbox = self.add_unread(job, mailbox, signal, is_awaited)?;
+            self.note_if_late(job, &source, &mut mailbox).await?;
+            self.put_mailbox(job, &mailbox)?;
         } else {
             // Older nodes look for a signal only among the job's own rows.
             if !is_awaited {
                 self.check_room(job, false)?;
             }
-            self.put(job, &signal_row(source.name()), value)?;
+            self.put(job, &signal_row(source.name()), signal.value)?;
         }
-        if is_awaited && !mutated(Mutant::SignalLeavesJobAsleep) {
+        self.writer.changes.edits.has_signal = true;
+        // The job's present code may wait for more than the code that began the wait.
+        let wakes = is_awaited || (is_first && !mutated(Mutant::NewSignalWakesNobody));
+        if wakes
+            && self.writer.content.head().waits.contains_key(job)
+            && !mutated(Mutant::SignalLeavesJobAsleep)
+        {
             self.writer.renew_job(job, None);
         }
         Ok(true)
     }
 
-    /// Removes and returns a page of the signals and events that jobs of this name have left, with their names. Those that wait for a
-    /// running job are included only in its own transaction.
-    pub(crate) async fn take_unread(&mut self, job: &str) -> Result<Vec<(String, State)>, Error> {
-        self.writer.records.gateway.check_workflows()?;
-        let mailbox = self.mailbox(job).await?;
-        let all = Items::prefix(unread_rows(job));
-        let parts = match mailbox
-            .as_ref()
-            .filter(|_| self.id_of(job).is_some() && !self.writer.is_run_by(job))
+    async fn signal_successor(&mut self, job: &str, signal: Signal<State>) -> Result<bool, Error> {
+        let mut successor = self.successor(job).await?.expect("the phase has one");
+        let (mailbox, source) = (successor.mailbox.take(), &signal.source);
+        if matches!(source, Source::Signal(_))
+            && self.has_unread(job, mailbox.as_ref(), source).await?
         {
-            Some(mailbox) => {
-                let waiting = prefixed(mailbox.rows(job).into());
-                vec![all.clone().before(waiting.start), all.from(waiting.end)]
-            }
-            None => vec![all],
+            return Ok(false);
+        }
+        successor.mailbox = Some(self.add_unread(job, mailbox, signal, false)?);
+        self.put_successor(job, &successor).map(|()| true)
+    }
+
+    async fn has_unread(
+        &self,
+        job: &str,
+        mailbox: Option<&Mailbox>,
+        source: &Source,
+    ) -> Result<bool, Error> {
+        let Some(mailbox) = mailbox else {
+            return Ok(false);
         };
-        let mut rows = Vec::new();
-        for part in parts {
-            if rows.is_empty() {
-                rows = self
-                    .view()
-                    .items(SHARED_MAP, &part, SIGNALS_PER_PAGE)
-                    .await?;
-            }
+        let sources = std::slice::from_ref(source);
+        Ok(self.view().first_in(job, mailbox, sources).await?.is_some())
+    }
+
+    /// Writes the signal's row, and returns the mailbox that counts it.
+    fn add_unread(
+        &mut self,
+        job: &str,
+        mailbox: Option<Mailbox>,
+        signal: Signal<State>,
+        is_awaited: bool,
+    ) -> Result<Mailbox, Error> {
+        let node = &self.writer.records.node;
+        let mut mailbox = mailbox.unwrap_or_else(|| Mailbox {
+            id: format!("{:012x}{:016x}", node.now_ms(), node.new_id()),
+            ..Mailbox::default()
+        });
+        // A job that is full must still be able to end its wait.
+        if !is_awaited {
+            Error::check_size(
+                "the number of signals and events that wait for one job",
+                mailbox.len.saturating_add(1),
+                MAX_UNREAD_SIGNALS,
+            )?;
         }
-        rows.sort_by(|a, b| parse_unread(job, &a.0).cmp(&parse_unread(job, &b.0)));
-        if let Some(mut mailbox) = mailbox.filter(|_| !rows.is_empty()) {
-            let own = mailbox.rows(job);
-            let taken = rows
-                .iter()
-                .filter(|(item, _)| item.starts_with(own.as_bytes()));
-            mailbox.len = mailbox.len.saturating_sub(taken.count());
-            self.put_shared(mailbox_row(job), Some(json(&mailbox)))?;
+        self.put_shared(mailbox.next_item(job, &signal.source), Some(signal.value))?;
+        mailbox.next = mailbox.next.saturating_add(1);
+        mailbox.len = mailbox.len.saturating_add(1);
+        mailbox.if_unread = mailbox.if_unread.max(signal.if_unread);
+        Ok(mailbox)
+    }
+
+    /// Rule W15: an event that comes with `ensure_job` after its wait has timed out must not be lost to a job that is about to return.
+    async fn note_if_late(
+        &self,
+        job: &str,
+        source: &Source,
+        mailbox: &mut Mailbox,
+    ) -> Result<(), Error> {
+        if let (Source::Event(name), Some(policy)) = (source, self.writer.changes.ensured.get(job))
+            && self.get(job, &[IDLE, name].concat()).await?.is_some()
+        {
+            let restart = mailbox.restart.get_or_insert_default();
+            restart.events.insert(name.clone());
+            restart.policy = *policy;
         }
-        let mut taken = Vec::new();
-        for (item, row) in rows {
-            let (_, name) = parse_unread(job, &item).unwrap_or_default();
-            taken.push((name.to_owned(), State::of_row(&row)?));
-            self.put_shared(&item, None)?;
-        }
-        Ok(taken)
+        Ok(())
     }
 }

@@ -1,14 +1,12 @@
 //! Waits, sleeps and races, and how an attempt ends for them (rules W2 and W8).
 
-use super::{Steps, json};
+use super::{Steps, json, text};
+use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
-use crate::format::steps::{
-    Deadline, Source, Wait, event_row, event_wait, signal_row, step_row, wait_row,
-};
-use crate::lock;
+use crate::format::steps::{Deadline, IDLE, Source, Wait, event_wait, wait_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
-use crate::shell::transaction::attempt::{Attempt, PendingWait, check_name};
+use crate::shell::transaction::attempt::{Attempt, check_name};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_RACE_SOURCES;
 
@@ -37,24 +35,6 @@ pub enum Waited<T> {
     TimedOut,
     /// Nothing has come yet.
     Pending,
-}
-
-impl PendingWait {
-    fn sources(&self) -> Vec<Source> {
-        match self.takes_signal {
-            true => vec![Source::Signal(self.name.clone())],
-            false => self.deadline.sources.clone(),
-        }
-    }
-
-    /// The row that has the value of a source once it has been consumed.
-    fn row_of(&self, source: &Source) -> String {
-        match source {
-            Source::Signal(name) => signal_row(name),
-            Source::Event(_) => event_row(&self.name),
-            Source::Step(name) => step_row(name),
-        }
-    }
 }
 
 fn check_race(sources: &[Source]) -> Result<(), Error> {
@@ -87,43 +67,41 @@ impl Steps<'_> {
                 until_ms,
                 ..Deadline::default()
             },
-            failed_step: None,
         };
         match &awaited {
             Awaited::Time | Awaited::Signal => {}
             Awaited::Event => {
-                wait.name = event_wait(name, attempt.event_count(name));
+                wait.name = event_wait(name, attempt.read(|state| state.event_count(name)));
                 wait.deadline.sources.push(Source::Event(name.to_owned()));
             }
             Awaited::Race(sources) => {
                 wait.deadline.sources = check_race(sources).map(|()| sources.clone())?
             }
         }
-        if !wait.deadline.sources.is_empty() {
+        if wait.is_race() {
             self.writer.records.gateway.check_workflows()?;
         }
+        self.apply_queued().await?;
         self.check_usable(attempt, &wait.name)?;
-        let earlier = lock(&attempt.notes).wait.clone();
-        let is_repeated = earlier.is_some();
-        match earlier {
+        match attempt.read(|state| state.wait().cloned()) {
             Some(earlier) if earlier.name != wait.name => {
                 return Err(attempt.second_wait(&earlier.name, name));
             }
             Some(earlier) => wait = earlier,
-            None => self.store_errors(attempt, None).await?,
+            None => self.store_notes(attempt, None).await?,
         }
-        let waited = self.decide(attempt, &mut wait, is_repeated).await?;
-        let mut notes = lock(&attempt.notes);
-        // A step may have failed during the reads.
-        wait.failed_step = notes.wait.take().and_then(|latest| latest.failed_step);
-        match (&waited, awaited) {
-            (Waited::Pending, _) => notes.wait = Some(wait),
-            (_, Awaited::Event) => {
-                let count = notes.event_counts.entry(name.to_owned()).or_default();
-                *count = count.saturating_add(1);
+        let waited = self.decide(attempt, &mut wait).await?;
+        attempt.update(|state| {
+            let winner = match &waited {
+                Waited::Pending => return state.keep_waiting(wait),
+                Waited::Step(step) => Some(step.as_str()),
+                Waited::Received(..) | Waited::TimedOut => None,
+            };
+            state.end_wait(winner);
+            if let Awaited::Event = awaited {
+                state.skip_events(name, state.event_count(name).saturating_add(1));
             }
-            _ => {}
-        }
+        });
         Ok(waited)
     }
 
@@ -131,20 +109,15 @@ impl Steps<'_> {
         &mut self,
         attempt: &Attempt,
         wait: &mut PendingWait,
-        is_repeated: bool,
     ) -> Result<Waited<State>, Error> {
         let job = &attempt.name;
-        let row = wait_row(&wait.name);
-        let stored: Option<Deadline> = self.view().job_json(job, &row).await?;
-        let is_race = !wait.deadline.sources.is_empty();
-        if let Some(stored) = &stored {
-            // Only the first attempt that gets here sets the time.
-            wait.deadline.until_ms = crate::later(stored.until_ms, Default::default());
-            wait.deadline.timed_out = stored.timed_out;
-            wait.deadline.winner = stored
-                .winner
-                .clone()
-                .filter(|_| !mutated(Mutant::RaceDecidedAgain));
+        let stored: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
+        match &stored {
+            Some(stored) => wait.adopt(stored),
+            None if attempt.failure.is_some() && self.first_stored(job, wait).await?.is_none() => {
+                self.note_handlers_own(attempt, &wait.name)?
+            }
+            None => {}
         }
         let mut winner = wait.deadline.winner.clone();
         // The job has retried the race, and has yet to pass the errors of its earlier tries.
@@ -153,28 +126,26 @@ impl Steps<'_> {
         {
             return Ok(Waited::Step(step.clone()));
         }
-        if winner.is_none() && !(is_race && wait.deadline.timed_out) {
+        if wait.is_open() {
             // The winner is not stored then, so that the race runs again if the error ends the attempt.
             if let Some(step) = self.failed_step(attempt, wait).await? {
                 return Ok(Waited::Step(step));
             }
             winner = self.consume_first(job, wait).await?;
         }
-        wait.deadline.timed_out |=
-            winner.is_none() && wait.deadline.until_ms <= self.writer.records.node.now_ms();
-        wait.deadline.winner = winner.clone().filter(|_| is_race);
-        if is_race || winner.is_none() {
+        let is_decided = wait.decide(winner.as_ref(), self.writer.records.node.now_ms());
+        if wait.is_race() || winner.is_none() {
             if stored.is_none() {
                 self.check_room(job, attempt.failure.is_some())?;
             }
-            // The commit that suspends the attempt stores a new deadline, unless steps keep the attempt running.
-            let is_due = winner.is_some() || wait.deadline.timed_out || is_repeated;
-            if is_due && stored.as_ref() != Some(&wait.deadline) {
-                self.put(job, &row, json(&wait.deadline))?;
+            // Otherwise the commit that begins a step or suspends the attempt stores the deadline.
+            let is_needed = is_decided || attempt.read(|state| state.has_running_tries());
+            if is_needed && stored.as_ref() != Some(&wait.deadline) {
+                self.put_deadline(job, &wait.name, &wait.deadline)?;
             }
         }
         let waited = match winner {
-            None if wait.deadline.timed_out => Waited::TimedOut,
+            None if is_decided => Waited::TimedOut,
             None => return Ok(Waited::Pending),
             Some(Source::Step(step)) => Waited::Step(step),
             Some(source) => {
@@ -187,8 +158,31 @@ impl Steps<'_> {
                 Waited::Received(source, value)
             }
         };
-        attempt.mark_used(&wait.name);
+        attempt.update(|state| state.use_name(&wait.name));
         Ok(waited)
+    }
+
+    /// After a timeout, it also notes which events the job may have stopped waiting for (rule W15).
+    fn put_deadline(&mut self, job: &str, wait: &str, deadline: &Deadline) -> Result<(), Error> {
+        for source in deadline.sources.iter().filter(|_| deadline.timed_out) {
+            if let Source::Event(event) = source {
+                self.put(job, &[IDLE, event].concat(), text(""))?;
+            }
+        }
+        self.put(job, &wait_row(wait), json(deadline))
+    }
+
+    /// A step begins beside the pending wait, if there is one. Its timeout must not begin again after a crash in that step.
+    pub(super) async fn store_deadline_once(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        if let Some(wait) = attempt.read(|state| state.wait().cloned())
+            && self
+                .get(&attempt.name, &wait_row(&wait.name))
+                .await?
+                .is_none()
+        {
+            self.put_deadline(&attempt.name, &wait.name, &wait.deadline)?;
+        }
+        Ok(())
     }
 
     async fn failed_step(
@@ -196,12 +190,11 @@ impl Steps<'_> {
         attempt: &Attempt,
         wait: &PendingWait,
     ) -> Result<Option<String>, Error> {
-        for source in &wait.deadline.sources {
-            if let Source::Step(step) = source
-                && (wait.failed_step.as_ref() == Some(step)
-                    || self.stored_error(attempt, step).await?.is_some())
+        for step in wait.steps() {
+            if attempt.read(|state| state.first_failure() == Some(step))
+                || self.stored_error(attempt, step).await?.is_some()
             {
-                return Ok(Some(step.clone()));
+                return Ok(Some(step.to_owned()));
             }
         }
         Ok(None)
@@ -226,7 +219,7 @@ impl Steps<'_> {
         if let Some(source) = self.first_stored(job, wait).await? {
             return Ok(Some(source));
         }
-        let Some(unread) = self.first_unread(job, &wait.sources()).await? else {
+        let Some(unread) = self.view().first_unread(job, &wait.sources()).await? else {
             return Ok(None);
         };
         if !mutated(Mutant::ConsumedSignalStays) {
@@ -239,8 +232,8 @@ impl Steps<'_> {
     /// Ends the attempt. The job runs again when its pending wait can be decided, or the first retry of a step is due.
     pub(crate) async fn begin_waiting(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let job = &attempt.name;
-        let pending = lock(&attempt.notes).wait.take();
-        let retry = attempt.first_retry();
+        let (retry, pending) = attempt.update(|state| (state.first_retry(), state.end_wait(None)));
+        let retry_ms = retry.as_ref().map(|(_, begun)| begun.retry_ms);
         let mut waiting = retry.map(|(name, begun)| Wait {
             name,
             takes_signal: false,
@@ -249,16 +242,14 @@ impl Steps<'_> {
         if let Some(wait) = pending {
             // The lock was released since the wait has looked.
             let has_winner = self.first_stored(job, &wait).await?.is_some()
-                || self.first_unread(job, &wait.sources()).await?.is_some();
-            self.put(job, &wait_row(&wait.name), json(&wait.deadline))?;
-            let until_ms = waiting
-                .map_or(u64::MAX, |retry| retry.until_ms)
-                .min(wait.deadline.until_ms);
-            waiting = (!has_winner || mutated(Mutant::SuspensionMissesSignal)).then_some(Wait {
-                name: wait.name,
-                takes_signal: wait.takes_signal,
-                until_ms,
-            });
+                || self
+                    .view()
+                    .first_unread(job, &wait.sources())
+                    .await?
+                    .is_some();
+            self.put_deadline(job, &wait.name, &wait.deadline)?;
+            waiting = (!has_winner || mutated(Mutant::SuspensionMissesSignal))
+                .then(|| wait.into_note(retry_ms));
         }
         self.writer.renew_job(job, waiting);
         self.count(Count::WaitBegun);
@@ -271,16 +262,20 @@ impl Steps<'_> {
         let wait = self.writer.content.head().waits.get(job);
         // The wait for an event has its number after a space.
         let wait = wait.filter(|wait| name.is_none() || name == wait.name.split(' ').next());
-        if let Some(row) = wait.map(|wait| wait_row(&wait.name))
-            && let Some(deadline) = self.view().job_json::<Deadline>(job, &row).await?
+        if let Some(wait) = wait.map(|wait| wait.name.clone())
+            && let Some(deadline) = self
+                .view()
+                .job_json::<Deadline>(job, &wait_row(&wait))
+                .await?
         {
-            self.put(
+            let timed_out = true;
+            self.put_deadline(
                 job,
-                &row,
-                json(&Deadline {
-                    timed_out: true,
+                &wait,
+                &Deadline {
+                    timed_out,
                     ..deadline
-                }),
+                },
             )?;
         } else if !self.skip_backoffs(job, name).await? {
             return Ok(false);

@@ -1,12 +1,13 @@
 //! The record of a job: where it is kept, and how it counts attempts (rules W2 and W3 of `docs/internals/steps.md`).
 
-use super::rows::ONLY;
-use super::write::change;
-use super::{Hold, Reset, Shard};
+use crate::engine::rows::ONLY;
+use crate::engine::write::change;
+use crate::engine::{Hold, Reset, Shard};
 use crate::format::head::Head;
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey, Timer};
 use crate::format::steps::{Begun, Progress};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::retry::RetryPolicy;
 
@@ -25,12 +26,21 @@ pub enum Failed {
     Retryably,
     /// The job has given up.
     ForGood,
+    /// The last try of a step has failed, and the job has not handled that.
+    Exhausted,
     /// The store or the program was not available, which is not the job's fault.
     Excusably,
     /// The program behind the proxy has dropped the connection.
     WithProgram,
     /// An earlier owner has begun the attempt, and never ended it.
     WithNode,
+}
+
+impl Failed {
+    /// Whether it ends the job, whatever its policy allows.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(self, Self::ForGood | Self::Exhausted)
+    }
 }
 
 /// The record of a job, decoded.
@@ -86,8 +96,10 @@ impl JobRecord {
         progress.running = None;
         match how {
             Failed::Excusably => progress.excused = progress.excused.saturating_add(1),
-            _ => progress.is_final = is_last || how == Failed::ForGood,
+            _ => progress.is_final = is_last || how.is_final(),
         }
+        progress.is_exhausted =
+            progress.is_final && (how != Failed::ForGood || mutated(Mutant::GivenUpJobKept));
         if progress.is_final {
             delay_ms = 0;
         }
@@ -105,7 +117,12 @@ fn crash_delay_ms(crashes: u32) -> u64 {
 
 /// Writes a record for each new id of a job, and deletes that of each id that has gone. A job gets a new id whenever it begins or
 /// ends a wait, so a record never moves.
-pub(super) fn records(entity: &RecordKey, old: &Head, new: &Head, now_ms: u64) -> Vec<Change> {
+pub(in crate::engine) fn records(
+    entity: &RecordKey,
+    old: &Head,
+    new: &Head,
+    now_ms: u64,
+) -> Vec<Change> {
     let mut changes = Vec::new();
     for (head, other, is_new) in [(old, new, false), (new, old, true)] {
         for (name, id) in &head.jobs {

@@ -1,0 +1,200 @@
+//! Gives each try of a step a transaction of its own, although all share one session (rule W13).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use http::StatusCode;
+
+use super::{Session, Transaction};
+use crate::mutants::{Mutant, mutated};
+use crate::state::collections::hash;
+use crate::state::fault::Fault;
+use crate::state::operation::{Operation, Step};
+use crate::state::reply::Reply;
+
+/// A journal is recorded up to this size. That is far more than one commit holds, because a row may be written repeatedly.
+const MAX_JOURNAL_BYTES: usize = 16 << 20;
+/// An upper bound of what an operation takes beside its values.
+const ENTRY_BYTES: usize = 256;
+
+/// The id of the step whose try an operation belongs to. `None` is the job's own code.
+pub(super) type Branch = Option<String>;
+
+/// The operations of one branch since its last commit.
+#[derive(Default)]
+struct Journal {
+    /// Each with the hash of its reply.
+    entries: Vec<(Operation, u64)>,
+    bytes: usize,
+    has_changes: bool,
+    /// Whether it can no longer be repeated with the replies that the program has seen.
+    is_outdated: bool,
+}
+
+impl Journal {
+    fn is_too_long(&self) -> bool {
+        self.bytes > MAX_JOURNAL_BYTES
+    }
+
+    fn record(&mut self, operation: Operation, reply: &Reply) {
+        self.has_changes |= operation.is_change();
+        self.bytes += operation.bytes() + ENTRY_BYTES;
+        match self.is_too_long() {
+            true => self.entries = Vec::new(),
+            false => self.entries.push((operation, digest(reply))),
+        }
+    }
+}
+
+/// The position of an appended entry does not count, so that parallel tries may append to one log.
+fn digest(reply: &Reply) -> u64 {
+    match reply {
+        Reply::Value(value) => hash(value),
+        Reply::Json(text) => hash(text),
+        _ => 0,
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Journals {
+    /// The ids of the steps for whose tries the program has asked.
+    steps: BTreeSet<String>,
+    all: BTreeMap<Branch, Journal>,
+    /// The branch of the operation that is being served.
+    pub(super) current: Branch,
+    /// The branch whose whole journal the open transaction has. `None` while a journal is being repeated.
+    held: Option<Branch>,
+}
+
+impl Journals {
+    /// The branch that the header `funk-step` names. It means nothing to a program that has not asked for tries.
+    pub(super) fn branch_of(&self, id: String) -> Result<Branch, Fault> {
+        if self.steps.is_empty() {
+            return Ok(None);
+        }
+        match self.steps.contains(&id) {
+            true => Ok(Some(id)),
+            false => Err(Fault::unknown_step()),
+        }
+    }
+
+    /// A new try begins with an empty journal.
+    pub(super) fn begin_try(&mut self, id: &str) {
+        self.steps.insert(id.to_owned());
+        let branch = Some(id.to_owned());
+        self.all.remove(&branch);
+        self.held.take_if(|held| *held == branch);
+    }
+
+    /// Whether a try has the open transaction. It can then go on without the lock.
+    pub(super) fn is_held_by_try(&self) -> bool {
+        matches!(self.held, Some(Some(_)))
+    }
+
+    /// The current branch has committed or rolled back.
+    pub(super) fn clear(&mut self) {
+        self.all.remove(&self.current);
+    }
+
+    /// An operation of the current branch has failed. If that is a try, the job's rollback must not let it commit the rest of its changes.
+    pub(super) fn spoil(&mut self) {
+        if self.current.is_some() {
+            let journal = self.all.entry(self.current.clone()).or_default();
+            (journal.has_changes, journal.is_outdated) = (true, true);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.all.contains_key(&self.current)
+    }
+
+    fn can_commit(&self) -> bool {
+        let journal = self.all.get(&self.current);
+        journal.is_none_or(|journal| !(journal.has_changes && journal.is_outdated))
+            || mutated(Mutant::OutdatedTryCommits)
+    }
+}
+
+impl Session {
+    /// Applies an operation in the transaction of its branch.
+    pub(super) async fn apply_in_branch(&mut self, operation: Operation) -> Result<Reply, Fault> {
+        if self.admission.job.is_none() || !operation.uses_transaction() {
+            return self.apply(operation).await;
+        }
+        let is_try = self.journals.current.is_some();
+        if is_try
+            && matches!(operation, Operation::Step(Step::Fail(..)))
+            && !mutated(Mutant::FailedTryCommits)
+        {
+            self.roll_back_branch();
+        }
+        // Boxed, to keep the future of every request small.
+        Box::pin(self.hold_branch()).await?;
+        let commits = operation.commits();
+        if commits && !self.journals.can_commit() {
+            self.roll_back_branch();
+            let Operation::Step(Step::Finish(..)) = operation else {
+                return Err(Fault::outdated());
+            };
+            let status = StatusCode::NON_AUTHORITATIVE_INFORMATION;
+            return Ok(Reply::Status(status, Fault::outdated().text));
+        }
+        let copy = operation.is_repeatable().then(|| operation.clone());
+        let reply = self.apply(operation).await?;
+        if let Some(operation) = copy {
+            let journal = self.journals.all.entry(self.journals.current.clone());
+            journal.or_default().record(operation, &reply);
+        } else if !self.is_locked() {
+            self.journals.clear();
+        }
+        Ok(reply)
+    }
+
+    /// Makes the open transaction that of the job's own code, for the commit that follows its response.
+    pub(in crate::state) async fn hold_own_branch(&mut self) -> Result<(), Fault> {
+        self.journals.current = None;
+        self.hold_branch().await?;
+        match self.journals.can_commit() {
+            true => Ok(()),
+            false => Err(Fault::outdated()),
+        }
+    }
+
+    /// Makes the open transaction have the current branch's journal, and nothing else. Cancel safe.
+    async fn hold_branch(&mut self) -> Result<(), Fault> {
+        let branch = self.journals.current.clone();
+        if self.is_locked() && self.journals.held.as_ref() == Some(&branch) {
+            return Ok(());
+        }
+        (self.journals.held, self.known) = (None, None);
+        if let Transaction::Open(blob, _) = &mut self.transaction {
+            blob.revert();
+        }
+        let mut next = 0;
+        while let Some(journal) = self.journals.all.get_mut(&branch) {
+            journal.is_outdated |= journal.is_too_long();
+            let Some((operation, seen)) = journal.entries.get(next).cloned() else {
+                break;
+            };
+            if digest(&self.apply(operation).await?) != seen {
+                let journal = self.journals.all.entry(branch.clone()).or_default();
+                journal.is_outdated = true;
+            }
+            next += 1;
+        }
+        self.journals.held = Some(branch);
+        Ok(())
+    }
+
+    /// Discards the current branch's changes. It releases the lock, unless another branch has that.
+    pub(super) fn roll_back_branch(&mut self) {
+        self.journals.clear();
+        let Journals { current, held, .. } = &self.journals;
+        let is_others = held.as_ref().is_some_and(|held| held != current);
+        match self.transaction {
+            Transaction::Open(..) if is_others => {}
+            // Only the job's own code can recover from an error.
+            Transaction::Failed(_) if current.is_some() => {}
+            _ => self.transaction = Transaction::Idle,
+        }
+    }
+}

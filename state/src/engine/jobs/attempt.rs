@@ -1,0 +1,381 @@
+//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, and W17).
+//!
+//! A step is unused, running, pending, or used. An error makes a running step pending if its policy retries it, and otherwise unused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::errors::Errors;
+use super::record::Failed;
+use super::waits::PendingWait;
+use crate::format::steps::{Begun, StoredError};
+use crate::types::error::Error;
+
+/// Something that has no outcome yet, and asks again once it is due.
+struct Pending<T> {
+    what: T,
+    due_ms: u64,
+    /// Whether the program has been told that it is due.
+    is_announced: bool,
+}
+
+impl<T> Pending<T> {
+    fn new(what: T, due_ms: u64) -> Self {
+        Self {
+            what,
+            due_ms,
+            is_announced: false,
+        }
+    }
+
+    fn announce(&mut self, now_ms: u64) -> bool {
+        self.due_ms <= now_ms && !std::mem::replace(&mut self.is_announced, true)
+    }
+}
+
+/// What should ask again.
+#[derive(Default, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub struct Due {
+    /// Whether the pending wait should.
+    pub wait: bool,
+    /// The steps whose retries are due.
+    pub steps: Vec<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct AttemptState {
+    pub(crate) errors: Errors,
+    /// The steps and waits that have yielded their result.
+    used: BTreeSet<String>,
+    /// The number of each try that runs.
+    running: BTreeMap<String, u32>,
+    backoffs: BTreeMap<String, Pending<Begun>>,
+    wait: Option<Pending<PendingWait>>,
+    /// The step of the pending race that has failed first.
+    first_failure: Option<String>,
+    /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
+    losers: BTreeSet<String>,
+    /// How many waits for events of each name have ended.
+    event_counts: BTreeMap<String, u32>,
+    /// The version of the job's code, until it is stored (rule W16).
+    pub(crate) unstored_version: Option<u32>,
+    /// For operators: the step that has begun or failed last, until it has a result.
+    last_step: Option<String>,
+    /// What an error of the attempt means, and the reason if that ends the job.
+    verdict: (Failed, Option<String>),
+    is_suspended: bool,
+}
+
+/// Names.
+impl AttemptState {
+    pub(crate) fn is_used(&self, name: &str) -> bool {
+        self.used.contains(name)
+    }
+
+    /// A step or a wait yields its result.
+    pub(crate) fn use_name(&mut self, name: &str) {
+        self.last_step.take_if(|step| step == name);
+        self.used.insert(name.to_owned());
+    }
+
+    /// Uses a name for an outcome from a page. Returns `false` if that needs a transaction: to store errors, or to reject a second use.
+    pub(crate) fn use_replayed(&mut self, name: &str) -> bool {
+        self.errors.unstored().is_empty() && self.used.insert(name.to_owned())
+    }
+
+    pub(crate) fn event_count(&self, name: &str) -> u32 {
+        self.event_counts.get(name).copied().unwrap_or(0)
+    }
+
+    /// At least so many waits for this event have ended.
+    pub(crate) fn skip_events(&mut self, name: &str, count: u32) {
+        let own = self.event_counts.entry(name.to_owned()).or_default();
+        *own = count.max(*own);
+    }
+
+    pub(crate) fn last_step(&self) -> Option<&str> {
+        self.last_step.as_deref()
+    }
+}
+
+/// Steps.
+impl AttemptState {
+    /// The program calls a step. Returns whether it only asks again, which does not mean that the job has gone on.
+    pub(crate) fn call_step(&mut self, step: &str) -> bool {
+        self.losers.remove(step);
+        self.backoffs.remove(step).is_some()
+    }
+
+    /// The step waits until the time in its row.
+    pub(crate) fn defer_step(&mut self, step: &str, begun: Begun) {
+        debug_assert!(!self.is_used(step), "W1: {step:?} has a result");
+        self.running.remove(step);
+        let due_ms = begun.retry_ms;
+        self.backoffs
+            .insert(step.to_owned(), Pending::new(begun, due_ms));
+    }
+
+    /// A try begins. Without a number, the program will not report its failure.
+    pub(crate) fn begin_try(&mut self, step: &str, number: Option<u32>) {
+        debug_assert!(!self.is_used(step), "W1: {step:?} has a result");
+        self.backoffs.remove(step);
+        self.running
+            .extend(number.map(|number| (step.to_owned(), number)));
+        self.last_step = Some(step.to_owned());
+    }
+
+    /// The result of a step is about to be committed.
+    pub(crate) fn finish_step(&mut self, step: &str) {
+        self.errors.forget(step);
+        self.use_name(step);
+    }
+
+    /// That commit has failed, so the attempt may try the step again.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+    pub(crate) fn reopen_step(&mut self, step: &str) {
+        self.used.remove(step);
+        self.last_step = Some(step.to_owned());
+    }
+
+    /// A try's result is durable, or its step's row counts its failure.
+    pub(crate) fn end_try(&mut self, step: &str) {
+        self.running.remove(step);
+    }
+
+    /// A step yields an error to the job, which is stored if the job goes on.
+    pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) {
+        if self.lose_race_to_error(step) {
+            return;
+        }
+        self.last_step = Some(step.to_owned());
+        self.errors.add(step, error, self.running.remove(step));
+    }
+
+    /// The job has dropped a step before its outcome. That counts as an error, but is not what operators need to see.
+    pub(crate) fn cut_off(&mut self, step: &str, error: StoredError) {
+        let failed = self.last_step.clone();
+        self.fail_step(step, error);
+        self.last_step = failed;
+    }
+
+    /// Notes the first error in the pending race. Returns whether this step has lost to an earlier one.
+    fn lose_race_to_error(&mut self, step: &str) -> bool {
+        self.backoffs.remove(step);
+        if let Some(Pending { what: wait, .. }) = &self.wait
+            && wait.steps().any(|own| own == step)
+        {
+            let first = self.first_failure.get_or_insert_with(|| step.to_owned());
+            let others = wait.steps().filter(|other| other != first);
+            self.losers.extend(others.map(str::to_owned));
+        }
+        let has_lost = self.losers.contains(step);
+        if has_lost {
+            self.running.remove(step);
+        }
+        has_lost
+    }
+
+    pub(crate) fn has_running_tries(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// Whether the job's next commit must store something that the attempt has only noted.
+    pub(crate) fn has_unstored(&self) -> bool {
+        !self.errors.unstored().is_empty()
+            || !self.errors.uncounted().is_empty()
+            || self.unstored_version.is_some()
+    }
+
+    /// The step whose retry is due first.
+    pub(crate) fn first_retry(&self) -> Option<(String, Begun)> {
+        let backoffs = self.backoffs.iter();
+        let (step, first) = backoffs.min_by_key(|(_, backoff)| backoff.due_ms)?;
+        Some((step.clone(), first.what.clone()))
+    }
+}
+
+/// Waits.
+impl AttemptState {
+    pub(crate) fn wait(&self) -> Option<&PendingWait> {
+        self.wait.as_ref().map(|wait| &wait.what)
+    }
+
+    pub(crate) fn first_failure(&self) -> Option<&str> {
+        self.first_failure.as_deref()
+    }
+
+    /// The wait has no outcome yet.
+    pub(crate) fn keep_waiting(&mut self, wait: PendingWait) {
+        debug_assert!(
+            self.wait().is_none_or(|own| own.name == wait.name),
+            "W8: an attempt has one wait at a time"
+        );
+        let due_ms = wait.deadline.until_ms;
+        self.wait = Some(Pending::new(wait, due_ms));
+    }
+
+    /// The wait has an outcome, or the attempt ends for it. The steps of a race no longer count, except for its `winner`.
+    pub(crate) fn end_wait(&mut self, winner: Option<&str>) -> Option<PendingWait> {
+        self.first_failure = None;
+        let wait = self.wait.take()?.what;
+        for loser in wait.steps().filter(|step| Some(*step) != winner) {
+            self.running.remove(loser);
+            self.backoffs.remove(loser);
+        }
+        Some(wait)
+    }
+
+    /// The program no longer waits for the outcome. It also stops waiting when it is suspended, which must leave the wait.
+    pub(crate) fn abandon_wait(&mut self) {
+        if !self.is_suspended {
+            self.end_wait(None);
+        }
+    }
+
+    /// A signal or an event for the pending wait has arrived.
+    pub(crate) fn wake_wait(&mut self) {
+        if let Some(wait) = &mut self.wait {
+            wait.due_ms = 0;
+        }
+    }
+
+    /// When the pending wait, or with a name that step, should ask again. At once if it is not pending.
+    pub(crate) fn due_ms(&self, step: Option<&str>) -> u64 {
+        match step {
+            Some(step) => self.backoffs.get(step).map_or(0, |it| it.due_ms),
+            None => self.wait.as_ref().map_or(0, |it| it.due_ms),
+        }
+    }
+
+    /// When [`announce`](Self::announce) next has something.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+    pub(crate) fn next_announcement_ms(&self) -> u64 {
+        let backoffs = self.backoffs.values().filter(|it| !it.is_announced);
+        let wait = self.wait.iter().filter(|it| !it.is_announced);
+        let times = backoffs.map(|it| it.due_ms).chain(wait.map(|it| it.due_ms));
+        times.min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns what has become due since it was last pending.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+    pub(crate) fn announce(&mut self, now_ms: u64) -> Due {
+        let steps = self.backoffs.iter_mut();
+        let due = steps.filter_map(|(step, it)| it.announce(now_ms).then(|| step.clone()));
+        Due {
+            steps: due.collect(),
+            wait: self.wait.as_mut().is_some_and(|it| it.announce(now_ms)),
+        }
+    }
+}
+
+/// How the attempt ends.
+impl AttemptState {
+    /// Makes the handler's success mean that all its branches wait, and not that the job has ended.
+    pub(crate) fn suspend(&mut self) -> Result<(), Error> {
+        if self.wait.is_none() && self.backoffs.is_empty() {
+            return Err(Error::invalid(
+                "the job cannot be suspended, because no wait and no retry of a step is pending",
+            ));
+        }
+        self.is_suspended = true;
+        Ok(())
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
+    /// Classifies the error with which the attempt will end, unless the job is to end for good.
+    pub(crate) fn classify(&mut self, how: Failed) {
+        debug_assert!(!how.is_final(), "a final failure has a reason");
+        if !self.verdict.0.is_final() {
+            self.verdict.0 = how;
+        }
+    }
+
+    pub(crate) fn give_up(&mut self, reason: String) {
+        self.verdict = (Failed::ForGood, Some(reason));
+    }
+
+    /// The last try of a step has ended the attempt. If the job has given up because of that, its own decision stands (rule W14).
+    pub(crate) fn exhaust(&mut self, step: &str, reason: String) {
+        if !self.verdict.0.is_final() {
+            self.verdict = (Failed::Exhausted, Some(reason));
+            self.last_step = Some(step.to_owned());
+        }
+    }
+
+    pub(crate) fn failure(&self) -> Failed {
+        self.verdict.0
+    }
+
+    /// Why the job is not to be retried, if it is not.
+    pub(crate) fn final_reason(&self) -> Option<&str> {
+        self.verdict.1.as_deref()
+    }
+
+    /// The handler has returned, or was dropped.
+    pub(crate) fn stop(&mut self) {
+        self.running.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::steps::{Deadline, Source};
+
+    fn error() -> StoredError {
+        StoredError {
+            message: String::new(),
+            data: String::new(),
+            is_final: false,
+        }
+    }
+
+    /// A race of the running steps `a` and `b`, until the time 50.
+    fn racing() -> AttemptState {
+        let mut state = AttemptState::default();
+        let sources = ["a", "b"].map(|step| Source::Step(step.to_owned())).into();
+        state.keep_waiting(PendingWait {
+            name: "race".to_owned(),
+            takes_signal: false,
+            deadline: Deadline {
+                until_ms: 50,
+                sources,
+                ..Deadline::default()
+            },
+        });
+        state.begin_try("a", Some(1));
+        state.begin_try("b", Some(3));
+        state
+    }
+
+    #[test]
+    fn w8_a_race_keeps_only_its_first_error() {
+        let mut state = racing();
+        state.fail_step("b", error());
+        state.fail_step("a", error());
+        assert_eq!(state.first_failure(), Some("b"));
+        let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
+        assert_eq!(unstored, [("b".to_owned(), 0)]);
+        assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
+    }
+
+    #[test]
+    fn w8_what_is_due_is_announced_once_and_a_loser_is_forgotten() {
+        let mut state = racing();
+        let backoff = Begun {
+            retry_ms: 20,
+            ..Begun::default()
+        };
+        state.defer_step("a", backoff);
+        assert_eq!(state.announce(19), Due::default());
+        assert_eq!(state.announce(20).steps, ["a"]);
+        assert_eq!(state.next_announcement_ms(), 50);
+        state.wake_wait();
+        assert!(state.announce(20).wait && !state.announce(99).wait);
+        state.end_wait(None);
+        assert!(!state.has_running_tries() && state.suspend().is_err());
+    }
+}

@@ -1,0 +1,17 @@
+//! The decisions about a job and its attempt (`docs/internals/steps.md`). They are the same for all languages.
+//!
+//! | module | decides |
+//! | --- | --- |
+//! | [`lifecycle`] | what an order does to a job in each phase |
+//! | [`record`] | whether and when the job is attempted again |
+//! | [`attempt`] | within one attempt: which names are used, what is pending or due, and how it ends |
+//! | [`errors`] | which errors and tries of steps are stored |
+//! | [`tries`] | whether and when a step is tried again |
+//! | [`waits`] | the outcome of a wait or a race |
+
+pub(crate) mod attempt;
+pub(crate) mod errors;
+pub(crate) mod lifecycle;
+pub(crate) mod record;
+pub(crate) mod tries;
+pub(crate) mod waits;

@@ -1,0 +1,209 @@
+//! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5 and W14).
+
+use super::{FEATURE, Steps, json, text};
+use crate::engine::jobs::lifecycle::{Action, Order, Phase};
+use crate::format::steps::{
+    EXHAUSTED, FAILURE, KEEP, Mailbox, Source, Successor, failure_row, mailbox_row, result_row,
+    successor_row,
+};
+use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::changes::JobChange;
+use crate::types::error::Error;
+use crate::types::retry::{RetryPolicy, shortened};
+
+impl Steps<'_> {
+    pub(super) async fn phase(&self, job: &str) -> Result<Phase, Error> {
+        if self.id_of(job).is_none() {
+            let is_kept = self.writer.content.head().kept.contains_key(job);
+            return Ok(if is_kept { Phase::Kept } else { Phase::Absent });
+        }
+        let has_failed = self.get(job, FAILURE).await?.is_some();
+        self.phase_of_present(job, has_failed).await
+    }
+
+    async fn phase_of_present(&self, job: &str, has_failed: bool) -> Result<Phase, Error> {
+        Ok(match has_failed {
+            true => Phase::Compensating {
+                has_successor: self.successor(job).await?.is_some(),
+            },
+            false => Phase::Running,
+        })
+    }
+
+    /// Carries out the changes that the transaction has [queued](crate::shell::transaction::access::Writer::change_job).
+    ///
+    /// Whatever looks at jobs calls this first. After an error, or if the future is dropped, the transaction cannot commit.
+    pub(crate) async fn apply_queued(&mut self) -> Result<(), Error> {
+        let queued = std::mem::take(&mut self.writer.changes.queued_jobs);
+        let was_interrupted = self.writer.changes.is_applying_jobs;
+        self.writer.changes.is_applying_jobs |= !queued.is_empty();
+        for (job, change) in queued {
+            if let Err(error) = Box::pin(self.apply_change(&job, change)).await {
+                return Err(self.writer.changes.error.get_or_insert(error).clone());
+            }
+        }
+        self.writer.changes.is_applying_jobs = was_interrupted;
+        Ok(())
+    }
+
+    async fn apply_change(&mut self, job: &str, change: JobChange) -> Result<(), Error> {
+        let is_own = self.writer.is_run_by(job);
+        let mut phase = self.phase(job).await?;
+        let (order, policy) = match change {
+            JobChange::Cancel if is_own => return self.end_own(job, phase).await,
+            JobChange::Cancel => (Order::Cancel, None),
+            JobChange::Ensure(_) if is_own => return Ok(()),
+            JobChange::Ensure(policy) => (Order::Ensure, policy),
+            JobChange::Start(policy) if is_own => (Order::OwnStart, policy),
+            JobChange::Start(policy) => (Order::Start, policy),
+        };
+        // An older node would not start a successor.
+        if phase.on(order) == Action::QueueSuccessor && !self.writer.records.gateway.keeps_jobs() {
+            phase = Phase::Running;
+        }
+        if (phase, order) == (Phase::Running, Order::Ensure) {
+            self.writer.changes.ensured.insert(job.to_owned(), policy);
+        }
+        self.carry_out(job, phase.on(order), policy).await
+    }
+
+    /// The job's current attempt has succeeded.
+    pub(crate) async fn finish_job(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        let (job, has_failed) = (&attempt.name, attempt.failure.is_some());
+        let phase = self.phase_of_present(job, has_failed).await?;
+        self.end_own(job, phase).await
+    }
+
+    async fn end_own(&mut self, job: &str, phase: Phase) -> Result<(), Error> {
+        let is_running = phase == Phase::Running;
+        let keeps_steps = !is_running && self.get(job, KEEP).await?.is_some();
+        let mailbox = self.view().mailbox(job).await?;
+        let restart = mailbox.and_then(|mailbox| mailbox.restart);
+        let restart = restart.filter(|_| is_running).unwrap_or_default();
+        let late = Vec::from_iter(restart.events.into_iter().map(Source::Event));
+        let has_late_event = self.view().first_unread(job, &late).await?.is_some();
+        let order = Order::OwnEnd {
+            keeps_steps,
+            has_late_event,
+        };
+        self.carry_out(job, phase.on(order), restart.policy).await
+    }
+
+    /// `policy` is that of the job that the action starts or queues.
+    async fn carry_out(
+        &mut self,
+        job: &str,
+        action: Action,
+        policy: Option<RetryPolicy>,
+    ) -> Result<(), Error> {
+        match action {
+            Action::Nothing => {}
+            Action::End => self.end_job(job).await?,
+            Action::Replace => {
+                self.end_job(job).await?;
+                self.writer.begin_job(job, policy);
+            }
+            Action::Continue if mutated(Mutant::ContinuedJobLosesSignals) => {
+                self.end_job(job).await?;
+                self.writer.begin_job(job, policy);
+            }
+            Action::Continue => {
+                let mailbox = self.view().mailbox(job).await?;
+                if let Some(mailbox) = mailbox.filter(|mailbox| mailbox.restart.is_some()) {
+                    let restart = None;
+                    self.put_mailbox(job, &Mailbox { restart, ..mailbox })?;
+                }
+                self.writer.remove_job(job);
+                self.writer.begin_job(job, policy);
+            }
+            Action::QueueSuccessor => {
+                self.drop_successor(job).await?;
+                let mailbox = None;
+                self.put_successor(job, &Successor { policy, mailbox })?;
+            }
+            Action::DropSuccessor => self.drop_successor(job).await?,
+            Action::StartSuccessor => {
+                let successor = self.successor(job).await?.expect("the phase has one");
+                self.put_shared(successor_row(job), None)?;
+                self.end_job(job).await?;
+                self.writer.begin_job(job, successor.policy);
+                if let Some(mailbox) = &successor.mailbox {
+                    self.put_mailbox(job, mailbox)?;
+                }
+            }
+            Action::Keep => self.keep_job(job).await?,
+            Action::Resume => self.restore_job(job).await?,
+            Action::Compensate => unreachable!("`fail_job` has the reason"),
+        }
+        self.writer.changes.check()
+    }
+
+    /// Removes a job or its kept steps (rule W5), and its successor. Their unread signals are left to the program.
+    pub(super) async fn end_job(&mut self, job: &str) -> Result<(), Error> {
+        if let Some(mailbox) = self.view().mailbox(job).await? {
+            self.put_shared(mailbox_row(job), None)?;
+            self.release_mailbox(job, &mailbox)?;
+        }
+        // A job that is cancelled has not succeeded, whatever it has set so far. An attempt's own end has dealt with a successor.
+        if !self.writer.is_run_by(job) && self.id_of(job).is_some() {
+            self.writer.remove_shared(&result_row(job));
+            self.drop_successor(job).await?;
+        }
+        self.writer.remove_job(job);
+        self.writer.discard_kept(job);
+        Ok(())
+    }
+
+    async fn drop_successor(&mut self, job: &str) -> Result<(), Error> {
+        let Some(successor) = self.successor(job).await? else {
+            return Ok(());
+        };
+        self.put_shared(successor_row(job), None)?;
+        successor
+            .mailbox
+            .map_or(Ok(()), |mailbox| self.release_mailbox(job, &mailbox))
+    }
+
+    /// Rule W4: from now on the job's attempts go to the handler of its failure. Returns `false` if it has ended or failed already.
+    pub(crate) async fn fail_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
+        self.writer.records.gateway.check_sections(FEATURE)?;
+        self.apply_queued().await?;
+        let action = self.phase(job).await?.on(Order::Abort);
+        if action != Action::Compensate {
+            return self.carry_out(job, action, None).await.map(|()| false);
+        }
+        // The SDKs take an empty reason for none.
+        let reason = text(shortened(if reason.is_empty() {
+            "no reason was given"
+        } else {
+            reason
+        }));
+        if self.writer.records.gateway.has_workflows() {
+            self.keep_outcome(job, &failure_row(job), reason.clone())
+                .await?;
+        }
+        self.put(job, FAILURE, reason)?;
+        self.writer.renew_job(job, None);
+        if mutated(Mutant::FailureUnreported) {
+            self.end_job(job).await?;
+        }
+        Ok(true)
+    }
+
+    /// Notes that the job has just failed because a policy has run out, in this step if it had one.
+    pub(crate) fn note_exhausted(&mut self, job: &str, step: Option<&str>) -> Result<(), Error> {
+        match self.id_of(job) {
+            Some(_) => self.put(job, EXHAUSTED, json(&step)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether the job was kept, and now runs again.
+    pub(crate) async fn resume_job(&mut self, job: &str) -> Result<bool, Error> {
+        self.apply_queued().await?;
+        let action = self.phase(job).await?.on(Order::Resume);
+        self.carry_out(job, action, None).await?;
+        Ok(action == Action::Resume)
+    }
+}
