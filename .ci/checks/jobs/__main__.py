@@ -1,0 +1,106 @@
+"""Runs generated jobs through the interpreter of one language, and checks their histories against the model.
+
+PROGRAM is `funk` for the SDKs, and the example `generated_jobs` for Rust. The pinned scenarios run first. A scenario that fails is shrunk, and
+printed as a line for .ci/checks/jobs/pinned.jsonl. FUNK_FIRST_SEED chooses the first seed (default: 0).
+"""
+
+import argparse
+import json
+from collections import Counter
+from dataclasses import replace
+
+from ..arguments import absolute, parser_of, require_program
+from ..commands import Failed, expect
+from ..processes import TIMEOUT
+from ..project import RELEASES
+from ..seeds import seed_random
+from .driver import Play, Rules, play_all
+from .generator import Api, generate
+from .pinned import PINNED, read_pinned
+from .proxies import Faults, Proxies, software, started
+from .scenario import Json
+from .shrinker import shrink
+from .simulator import Simulator
+
+# So many scenarios share one cluster and its faults.
+BATCH, SIMULATED_BATCH = 100, 25
+# In seconds. While shrinking, a job that is merely slow costs no more than a worse example.
+SHRINKING_PATIENCE = 10
+# In simulated seconds: beyond the delay of a job that has crashed six times.
+SIMULATED_PATIENCE = 200
+
+
+class Runner:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.options = options
+        self.api = Api.UPGRADE if options.upgrade_from else Api.RELEASED if options.released_api else Api.CURRENT
+        patience = options.patience or (SIMULATED_PATIENCE if options.language == "rust" else 2 * TIMEOUT)
+        self.rules = Rules(patience, can_resume=self.api is Api.CURRENT, has_old_nodes=self.api is Api.UPGRADE)
+        if options.language != "rust":
+            self.second = software(options.program, options.language, RELEASES[-1] if options.released_sdk else None)
+            self.first = software(options.upgrade_from, options.language, RELEASES[-1]) if options.upgrade_from else self.second
+        if options.upgrade_from:
+            self.rules = replace(self.rules, can_resume=not options.released_sdk)
+
+    def run(self, scenarios: list[Json], seed: int, rules: Rules) -> list[Play]:
+        options = self.options
+        if options.language == "rust":
+            with Simulator(options.program, seed, options.moves) as simulator:
+                plays = play_all(simulator, scenarios, rules)
+                if not any(play.violation for play in plays):
+                    simulator.finish()
+                return plays
+        faults = Faults.ROLLING_RESTART if options.upgrade_from else Faults.CHAOS if options.chaos else Faults.OUTAGE
+        with started(self.first) as cluster:
+            return play_all(Proxies(cluster, self.second, faults, has_filters=self.api is not Api.RELEASED), scenarios, rules)
+
+    def check(self, named: dict[str, Json], seed: int) -> Counter[str]:
+        """Runs one batch, and returns how many events of each type it had."""
+        plays = dict(zip(named, self.run(list(named.values()), seed, self.rules), strict=True))
+        failed = {name: play for name, play in plays.items() if play.violation}
+        if not failed:
+            return Counter(event["type"] for play in plays.values() for event in play.events)
+        for name, play in failed.items():
+            print(f"{name}: {play.violation}", flush=True)
+        if self.options.no_shrinking:
+            examples = list(failed.values())
+        else:
+            rules = replace(self.rules, patience=min(self.rules.patience, SHRINKING_PATIENCE))
+            examples = [shrink(min(failed.values(), key=lambda play: len(play.events)), lambda scenarios: self.run(scenarios, seed, rules))]
+        for example in examples:
+            print(f"\n{example.report()}\n{json.dumps(example.scenario)}")
+        raise Failed(f"{len(failed)} of {len(plays)} scenarios break a rule, in the batch from seed {seed}")
+
+
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("language", choices=["rust", "python", "typescript"])
+    parser.add_argument("program", type=absolute, metavar="PROGRAM")
+    parser.add_argument("--count", type=int, default=10, help="the number of generated scenarios (default: 10)")
+    parser.add_argument("--pinned", type=absolute, default=PINNED, metavar="FILE", help="another file of pinned scenarios")
+    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="runs only these pinned scenarios")
+    parser.add_argument("--no-shrinking", action="store_true", help="prints all failures as they are")
+    parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job may take to come to rest")
+    parser.add_argument("--moves", action="store_true", help="for Rust: has only planned moves, which must repeat no try")
+    parser.add_argument("--chaos", action="store_true", help="for an SDK: kills single nodes and deploys by a rolling restart, in place of one outage")
+    parser.add_argument("--released-sdk", action="store_true", help="uses the SDK of the last release throughout; it needs one of the next two flags")
+    parser.add_argument("--released-api", action="store_true", help="generates only what can be written against 0.1.3, and runs nothing pinned")
+    parser.add_argument("--upgrade-from", type=absolute, metavar="FUNK", help="begins with this program and the released SDK, and upgrades both")
+    options = parser.parse_args()
+    require_program(parser, options.program)
+    if options.language == "rust" and (options.chaos or options.released_sdk or options.upgrade_from):
+        parser.error("--chaos, --released-sdk and --upgrade-from are for the SDKs")
+    if options.released_sdk and not (options.released_api or options.upgrade_from):
+        parser.error("--released-sdk needs --released-api or --upgrade-from")
+    first, runner = seed_random(default=0), Runner(options)
+    scenarios = read_pinned(options.pinned, options.only) if runner.api is Api.CURRENT else {}
+    scenarios |= {f"seed {seed}": generate(seed, runner.api) for seed in range(first, first + options.count * (not options.only))}
+    expect(scenarios, "there is no scenario to run")
+    names, events = list(scenarios), Counter[str]()
+    batch = SIMULATED_BATCH if options.language == "rust" else BATCH
+    for start in range(0, len(names), batch):
+        events += runner.check({name: scenarios[name] for name in names[start : start + batch]}, first + start)
+    print(f"{len(names)} scenarios hold, with {events['start']} attempts, {events['try']} tries and {events['order']} orders")
+
+
+main()

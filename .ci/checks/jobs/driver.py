@@ -1,0 +1,184 @@
+"""Plays many scenarios on one cluster, each with its own key, and has the model judge them.
+
+Time decides only when an order is sent. The one exception is a job that is not at rest after `patience`.
+"""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Protocol
+
+from .history import History, Violation, require
+from .lifecycle import Lifecycle, Phase, State
+from .scenario import DEPLOY, Json, programs
+from .steps import Steps
+
+# So many scenarios play at once. Those that wait for the others do not count.
+MAX_ACTIVE = 24
+# In seconds: after how long without an event the driver asks whether a job is at rest. It doubles while nothing happens.
+QUIET = 0.15
+PRINTED_EVENTS = 150
+
+
+class Target(Protocol):
+    """A cluster whose nodes run an interpreter."""
+
+    # Whether no attempt can be cut off, other than by an order.
+    is_undisturbed: bool
+
+    def now(self) -> float: ...
+    def load(self, key: str, programs: list[Json]) -> None: ...
+
+    def send(self, key: str, kind: str, commands: list[str]) -> None:
+        """Sends an order until it is committed. An event of the type `reply` then has the ledger."""
+
+    def release(self, token: str) -> None:
+        """Lets a held try continue."""
+
+    def poll(self) -> list[Json]:
+        """Lets a moment pass, and returns the new events."""
+
+    def deploy(self) -> None:
+        """Allows the deployment of release 2."""
+
+    def is_deployed(self) -> bool:
+        """Whether the deployment and all faults are over."""
+
+    def is_disturbing(self) -> bool: ...
+
+    def listed(self) -> dict[str, set[str]] | None:
+        """The keys that an operator finds in the states `failed` and `unread`, if the target has that command."""
+
+
+@dataclass(frozen=True)
+class Rules:
+    patience: float
+    # Whether the interpreter has the API to resume jobs.
+    can_resume: bool = True
+    # Nodes and SDKs of 0.1.3 keep no failed job, and list no unread signal.
+    has_old_nodes: bool = False
+
+
+class Play:
+    """One scenario, as a generator that the driver advances after each poll."""
+
+    def __init__(self, key: str, scenario: Json, target: Target, rules: Rules) -> None:
+        self.key, self.scenario, self.target, self.rules = key, scenario, target, rules
+        self.events, self.ledger, self.held = list[Json](), list[str](), list[str]()
+        self.has_reply, self.active_at = False, 0.0
+        self.resting = list[State]()
+        self.violation: Violation | None = None
+        self.has_deploy = any(order["do"] == DEPLOY for order in scenario["world"])
+        self.awaits_deploy = False
+
+    def observe(self, event: Json) -> None:
+        if event["type"] == "reply":
+            self.ledger, self.has_reply = event["ledger"], True
+            return
+        self.events.append(event)
+        if event["type"] != "order":
+            self.active_at = self.target.now()
+        if event["type"] == "hold":
+            self.held.append(event["token"])
+
+    def send(self, commands: list[str]) -> Iterator[None]:
+        self.has_reply = False
+        self.target.send(self.key, self.scenario["kind"], commands)
+        while not self.has_reply:
+            yield
+        history = History(self.events, self.ledger)
+        Steps(self.scenario, history).check(self.target.is_undisturbed)
+        self.resting = Lifecycle(self.scenario, history, self.rules.has_old_nodes).resting_states()
+
+    def await_trigger(self, when: int | str | None = None) -> Iterator[None]:
+        """Returns at the trigger of an order, or when the job is at rest."""
+        target, count = self.target, len(self.events)
+        calm_since = asked_at = target.now()
+        while self.ledger and not self.resting and not (when == "hold" and self.held):
+            if isinstance(when, int) and len(self.events) >= count + when:
+                return
+            while self.held:
+                target.release(self.held.pop())
+            now = target.now()
+            calm_since = now if target.is_disturbing() else calm_since
+            is_overdue = now > calm_since + self.rules.patience
+            if is_overdue or now > max(self.active_at, asked_at) + max(QUIET, asked_at - self.active_at):
+                yield from self.send([])
+                asked_at = target.now()
+                require(self.resting or not is_overdue, "progress", f"the job is not at rest after {self.rules.patience:g} s without faults")
+            else:
+                yield
+
+    def play_world(self) -> Iterator[None]:
+        self.target.load(self.key, programs(self.scenario))
+        for order in self.scenario["world"]:
+            yield from self.await_trigger(order.get("when"))
+            if order["do"] != DEPLOY:
+                yield from self.send(order["do"])
+                continue
+            self.awaits_deploy = True
+            while not self.target.is_deployed():
+                yield
+            self.awaits_deploy = self.has_deploy = False
+        yield from self.await_trigger()
+
+    def check_listing(self, listed: dict[str, set[str]]) -> None:
+        if self.resting and not any(state.has_job for state in self.resting):
+            is_failed, is_unread = self.key in listed["failed"], self.key in listed["unread"]
+            require(any(is_failed == (state.phase is Phase.KEPT) for state in self.resting), "obligation", f"listed as failed: {is_failed}")
+            require(self.rules.has_old_nodes or any(is_unread == bool(state.left) for state in self.resting), "conservation", f"listed as unread: {is_unread}")
+
+    def wind_up(self, listed: dict[str, set[str]] | None) -> Iterator[None]:
+        """Shows whether the job was kept, and where each signal is."""
+        if listed is not None:
+            self.check_listing(listed)
+        for commands in [["resume"]] * self.rules.can_resume + [["cancel"], ["take"]]:
+            yield from self.send(commands)
+            yield from self.await_trigger()
+
+    def report(self) -> str:
+        lines = []
+        for at, event in list(enumerate(self.events))[:PRINTED_EVENTS]:
+            fields = {field: value for field, value in event.items() if field not in ("key", "type", "attempt")}
+            fields |= {"operation": event["operation"]["name"]} if "operation" in event else {}
+            remark = " (not committed)" * ("entry" in event and event["entry"] not in self.ledger)
+            lines.append(f"{at:4} {event.get('attempt', '-'):>12} {event['type']:<9} {json.dumps(fields)}{remark}")
+        return "\n".join([*lines, str(self.violation)])
+
+
+def _run(target: Target, plays: dict[str, Play], scripts: dict[Play, Iterator[None]]) -> None:
+    waiting, running = list(scripts), list[Play]()
+    while waiting or running:
+        while waiting and sum(not play.awaits_deploy for play in running) < MAX_ACTIVE:
+            running.append(waiting.pop(0))
+        for play in list(running):
+            try:
+                next(scripts[play])
+            except StopIteration:
+                running.remove(play)
+            except Violation as violation:
+                play.violation = violation
+                running.remove(play)
+                # A job that is retried without end would slow down the others.
+                target.send(play.key, play.scenario["kind"], ["cancel"])
+        if all(play.awaits_deploy or not play.has_deploy for play in waiting + running):
+            target.deploy()
+        for event in target.poll():
+            if not plays[event["key"]].violation:
+                plays[event["key"]].observe(event)
+
+
+def _await_calm(target: Target) -> Iterator[None]:
+    while not target.is_deployed():
+        yield
+
+
+def play_all(target: Target, scenarios: list[Json], rules: Rules) -> list[Play]:
+    plays = {f"k{number}": Play(f"k{number}", scenario, target, rules) for number, scenario in enumerate(scenarios)}
+    # The deployment waits for the first ones, and then hits the others in the middle.
+    ordered = sorted(plays.values(), key=lambda play: not play.has_deploy)
+    _run(target, plays, {play: play.play_world() for play in ordered})
+    _run(target, plays, {ordered[0]: _await_calm(target)})
+    listed = target.listed()
+    _run(target, plays, {play: play.wind_up(listed) for play in ordered if not play.violation})
+    return list(plays.values())

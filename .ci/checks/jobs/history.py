@@ -1,0 +1,147 @@
+"""What happened to one key: the events that the interpreters have logged, in the order of real time, and the entity's ledger.
+
+Each event has a `type`. Those of a job also have the token of their `attempt`.
+
+  order      a transaction has run the commands in `do`, with these `replies`. `has_job` is from before them
+  unread     the handler of unread signals has got `value`
+  start      an attempt has begun, with the `release` of its code and the job's `version`
+  begun      the handler of a failure has read the token of the failed `run`, and the `ids` of its steps
+  open       the first `update_once` of the job or, with `is_failure`, of that handler. Its entry is the token of a *scope*
+  scope      that update has returned `scope`
+  call       the job has called `operation`
+  try        the action of the step `name` runs as the try `token`, with `id` and `number`
+  write      the try `token` has appended an entry, after reading `count` if it has that. `commit` and `committed` enclose a commit
+  hold       the try `token` waits for the driver
+  end        the try `token` has reached its last word, `how`
+  restart    an update has started the job anew
+  outcome    the operation `name` has yielded `value` and `winner`, or `error`
+  raise      the attempt has ended with the error of the operation `name`, or it `gives_up`
+  return     the handler has returned
+
+An event with `entry` has appended that token to the ledger in its transaction. So the ledger shows which of them were committed, and in which order.
+"""
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from .scenario import Json
+
+
+class Violation(Exception):
+    """The history breaks a rule."""
+
+    def __init__(self, rule: str, text: str) -> None:
+        super().__init__(f"{rule}: {text}")
+        self.rule = rule
+
+
+def require(holds: object, rule: str, text: str) -> None:
+    if not holds:
+        raise Violation(rule, text)
+
+
+@dataclass(eq=False)
+class Attempt:
+    start: int
+    release: int
+    version: int | None
+    scope: str | None = None
+    calls: list["Call"] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class Call:
+    at: int
+    attempt: Attempt
+    operation: Json
+    # How often the attempt has called this name before.
+    use: int
+    tries: list["Try"] = field(default_factory=list)
+    outcome: Json | None = None
+
+    @property
+    def name(self) -> str:
+        return str(self.operation["name"])
+
+    @property
+    def steps(self) -> list[Json]:
+        return list(self.operation.get("steps", [self.operation] if "tries" in self.operation else []))
+
+
+@dataclass(eq=False)
+class Try:
+    at: int
+    call: Call
+    step: Json
+    token: str
+    id: str | None
+    number: int | None
+    # Its events, apart from the first.
+    events: list[Json] = field(default_factory=list)
+
+    @property
+    def how(self) -> str | None:
+        return next((event["how"] for event in self.events if event["type"] == "end"), None)
+
+    @property
+    def has_read(self) -> bool:
+        return any("count" in event for event in self.events)
+
+    def __str__(self) -> str:
+        return f"the try {self.token} of {self.step['name']}"
+
+
+class History:
+    """The events up to the ledger's last entry, each with its position as `at`."""
+
+    def __init__(self, events: list[Json], ledger: list[str]) -> None:
+        last = next(at for at, event in enumerate(events) if event.get("entry") == ledger[-1])
+        self.events = [event | {"at": at} for at, event in enumerate(events[: last + 1])]
+        self.attempts = dict[str, Attempt]()
+        self.tries = dict[str, Try]()
+        # The call to which the event at a position belongs.
+        self.call_at = dict[int, Call]()
+        for event in self.events:
+            self._link(event)
+        written = {event["entry"]: event for event in self.events if "entry" in event}
+        for entry, count in Counter(ledger).items():
+            require(count == 1 and entry in written, "atomicity", f"the ledger has the entry {entry} {count} times, or before it was written")
+        self.committed = [written[entry] for entry in ledger]
+        self.entries = set(ledger)
+
+    def _link(self, event: Json) -> None:
+        at = event["at"]
+        if event["type"] == "start":
+            self.attempts[event["attempt"]] = Attempt(at, event["release"], event.get("version"))
+        if "attempt" not in event:
+            return
+        attempt = self.attempts[event["attempt"]]
+        match event["type"]:
+            case "scope":
+                attempt.scope = event["scope"]
+            case "call":
+                use = sum(call.name == event["operation"]["name"] for call in attempt.calls)
+                self.call_at[at] = Call(at, attempt, event["operation"], use)
+                attempt.calls.append(self.call_at[at])
+            case "try":
+                call, step = next((call, step) for call in reversed(attempt.calls) for step in call.steps if step["name"] == event["name"])
+                self.tries[event["token"]] = Try(at, call, step, event["token"], event.get("id"), event.get("number"))
+                call.tries.append(self.tries[event["token"]])
+            case "write" | "commit" | "committed" | "end":
+                self.tries[event["token"]].events.append(event)
+            case "outcome" | "raise" if event.get("name"):
+                self.call_at[at] = next(call for call in reversed(attempt.calls) if call.name == event["name"])
+                if event["type"] == "outcome":
+                    self.call_at[at].outcome = event
+
+    def of_type(self, sort: str) -> list[Json]:
+        return [event for event in self.events if event["type"] == sort]
+
+    def in_commit_order(self) -> list[Json]:
+        """The events without those that were not committed. A committed one is moved behind its predecessor in the ledger."""
+        positions, latest = dict[str, tuple[int, int]](), 0
+        for index, event in enumerate(self.committed):
+            latest = max(latest, event["at"])
+            positions[event["entry"]] = (latest, index)
+        kept = (event for event in self.events if "entry" not in event or event["entry"] in self.entries)
+        return sorted(kept, key=lambda event: positions.get(event.get("entry", ""), (event["at"], 0)))

@@ -1,0 +1,244 @@
+// Runs the programs of ../scenario.py with the TypeScript SDK, and logs the events of ../history.py. It also runs on the SDK of 0.1.3.
+import { appendFileSync, existsSync, openSync, readFileSync, statSync, writeSync } from 'node:fs';
+import { createServer } from 'node:http';
+import { json } from 'node:stream/consumers';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { inspect } from 'node:util';
+import * as funk from 'funk-cluster';
+
+const { GiveUp, Kind, attach } = funk;
+const FOLDER = process.env.SHARED;
+const RELEASE = Number(process.env.RELEASE);
+const IS_CURRENT = 'onUnread' in Kind.prototype;
+const JOB = 'work';
+const [BACKOFF, MAX_BACKOFF] = [0.02, 0.5];
+const [DELAY_MS, POLL_INTERVAL_MS] = [100, 50];
+
+const log = openSync(`${FOLDER}/events`, 'a');
+let tokens = 0;
+const newToken = () => `${process.pid}-${tokens++}`;
+
+class Declined extends Error {
+  // No stored copy can have this.
+  #private;
+
+  static isOriginal(error) {
+    return #private in error;
+  }
+}
+
+function note(flow, type, fields) {
+  writeSync(log, `\n${JSON.stringify({ key: flow.key, type, ...fields }, (_, value) => value ?? null)}\n`);
+}
+
+/** Logs an event, and appends it to the ledger. */
+function record(flow, type, fields, entry = newToken()) {
+  note(flow, type, { entry, ...fields });
+  flow.log('ledger').append(entry);
+  return entry;
+}
+
+async function increment(flow) {
+  const count = (await flow.get()) ?? 0;
+  flow.set(count + 1);
+  return count;
+}
+
+/** How often any process has called this with these names before. */
+function countRun(...names) {
+  const file = `${FOLDER}/${names.join(' ')}`;
+  const count = statSync(file, { throwIfNoEntry: false })?.size ?? 0;
+  appendFileSync(file, '.');
+  return count;
+}
+
+const programOf = (flow) => JSON.parse(readFileSync(`${FOLDER}/${flow.key}.json`, 'utf8'))[RELEASE - 1];
+const policy = (attempts) => ({ backoff: BACKOFF, maxBackoff: MAX_BACKOFF, ...(attempts && { attempts }) });
+
+function describe(error) {
+  let text = error instanceof Declined || error instanceof GiveUp ? error.message : inspect(error);
+  if (IS_CURRENT && error instanceof funk.StepTimeout) text = 'timeout';
+  if (IS_CURRENT && error instanceof funk.StepConflict) text = 'conflict';
+  return { error: text, gives_up: error instanceof GiveUp, is_original: Declined.isOriginal(error) };
+}
+
+function hang(signal) {
+  signal.throwIfAborted();
+  return new Promise((_, reject) => signal.addEventListener('abort', () => reject(signal.reason)));
+}
+
+class Attempt {
+  #token = newToken();
+  #scope;
+  /** The operation that has thrown each error. */
+  #thrown = new Map();
+
+  constructor(job) {
+    this.job = job;
+    this.program = programOf(job);
+  }
+
+  note(type, fields) {
+    note(this.job, type, { attempt: this.#token, ...fields });
+  }
+
+  record(type, fields) {
+    return record(this.job, type, { attempt: this.#token, ...fields });
+  }
+
+  async run(isFailure) {
+    const { job, program } = this;
+    this.note('start', { release: RELEASE, version: job.version });
+    if (isFailure) {
+      const [run, ids] = [await job.result('open'), {}];
+      for (const name of program.steps) ids[name] = await job.begun(name);
+      this.note('begun', { run, ids });
+    }
+    this.#scope = await job.updateOnce(isFailure ? 'open-failure' : 'open', () => this.record('open', { is_failure: isFailure }));
+    this.note('scope', { scope: this.#scope });
+    try {
+      await this.block(isFailure ? program.failed : program.job);
+    } catch (error) {
+      this.note('raise', { name: this.#thrown.get(error), gives_up: error instanceof GiveUp });
+      throw error;
+    }
+    if (isFailure && program.keeps) await job.keepSteps();
+    this.record('return');
+  }
+
+  async block(operations) {
+    for (const operation of operations) {
+      if (operation.op === 'give_up') throw new GiveUp('the program gives up');
+      if (operation.op === 'catch') {
+        await this.block(operation.body).catch((error) => (error instanceof GiveUp ? Promise.reject(error) : this.block(operation.handler)));
+      } else if (operation.op === 'parallel') {
+        const ends = await Promise.allSettled(operation.branches.map((branch) => this.block(branch)));
+        for (const end of ends) if (end.status === 'rejected') throw end.reason;
+      } else if (!(await this.call(operation))) {
+        await this.block(operation.otherwise ?? []);
+      }
+    }
+  }
+
+  /** Returns false after a timeout. */
+  async call(operation) {
+    const { name } = operation;
+    this.note('call', { operation });
+    try {
+      const result = await this.perform(operation);
+      const winner = operation.op === 'race' ? result : result && { name, value: result };
+      this.note('outcome', { name, winner: winner?.name, value: winner?.value });
+      return winner !== undefined;
+    } catch (error) {
+      this.#thrown.set(error, name);
+      this.note('outcome', { name, ...describe(error) });
+      throw error;
+    }
+  }
+
+  perform(operation) {
+    const { job } = this;
+    const { name, signals, events } = operation;
+    const timeout = operation.timeout && { after: operation.timeout };
+    const action = (step) => (id, signal) => this.act(step, id, signal);
+    switch (operation.op) {
+      case 'step':
+        return job.step(name, action(operation), this.options(operation));
+      case 'update':
+        return job.updateOnce(name, () => this.act(operation));
+      case 'restart':
+        return job.updateOnce(name, () => this.restart());
+      case 'sleep':
+        return job.sleep(name, timeout);
+      case 'wait':
+        return job.waitFor(name, timeout);
+      case 'event':
+        return job.nextEvent(name, timeout);
+    }
+    const steps = operation.steps.map((step) => [step.name, IS_CURRENT ? { action: action(step), ...this.options(step) } : action(step)]);
+    return job.race(name, { signals, events, steps: Object.fromEntries(steps), timeout });
+  }
+
+  options({ attempts, timeout, retry }) {
+    return {
+      ...(attempts && policy(attempts)),
+      ...(timeout && { timeout }),
+      ...(retry && { retry: (_, number) => number < retry && BACKOFF }),
+      ...(IS_CURRENT && { migrate: (version, old) => `${old}<${version}` }),
+    };
+  }
+
+  restart() {
+    if (countRun(this.job.key, 'restart') === 0) {
+      this.record('restart');
+      this.job.startJob(JOB, policy(this.program.attempts));
+    }
+    return 'done';
+  }
+
+  /** Only `hang` heeds the signal, so a try that has lost or timed out may still use the entity. */
+  async act({ name, tries }, id, signal) {
+    const { job } = this;
+    const token = newToken();
+    this.note('try', { name, token, id, number: id && job.tryNumber });
+    const effects = tries[Math.min(countRun(this.#scope, name), tries.length - 1)].split(' ');
+    const how = effects.pop();
+    for (const effect of effects) {
+      if (effect === 'write') this.record('write', { token });
+      if (effect === 'add') this.record('write', { token, count: await increment(job) });
+      if (effect === 'delay') await sleep(DELAY_MS);
+      if (effect === 'commit') {
+        this.note('commit', { token });
+        await job.commit();
+        this.note('committed', { token });
+      }
+      if (effect === 'hold') {
+        this.note('hold', { token });
+        while (!existsSync(`${FOLDER}/${token}`)) await sleep(POLL_INTERVAL_MS);
+      }
+    }
+    this.note('end', { token, how });
+    if (how === 'hang') await hang(signal);
+    if (how !== 'return') throw how === 'give_up' ? new GiveUp(token) : new Declined(token);
+    return token;
+  }
+}
+
+const commands = {
+  start: (flow) => flow.startJob(JOB, policy(programOf(flow).attempts)),
+  ensure: (flow) => flow.ensureJob(JOB, policy(programOf(flow).attempts)),
+  signal: (flow, name, value) => flow.signalJob(JOB, name, value),
+  event: (flow, name, value) => flow.sendEvent(JOB, name, value),
+  abort: (flow) => flow.abortJob(JOB, 'an order has aborted it'),
+  cancel: (flow) => flow.cancelJob(JOB),
+  resume: (flow) => flow.resumeJob(JOB),
+  take: async (flow) => (await flow.takeUnreadSignals(JOB)).map(({ value }) => value),
+};
+
+async function serve(flow, request, response) {
+  const [order, entry, replies] = [await json(request), newToken(), []];
+  const hasJob = await flow.hasJob(JOB);
+  const ledger = (await flow.log('ledger').read({ limit: 1000 })).map(({ value }) => value);
+  const count = order.length > 0 && { count: await increment(flow) };
+  for (const [verb, name] of order.map((command) => command.split(' '))) replies.push(await commands[verb](flow, name, `${entry}.${replies.length}`));
+  record(flow, 'order', { do: order, replies, has_job: hasJob, release: RELEASE, ...count }, entry);
+  response.end(JSON.stringify([...ledger, entry]));
+}
+
+function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false } = {}) {
+  const flows = new Kind(name, IS_CURRENT ? { strictJobs: isStrict } : {});
+  flows.job(JOB, (job) => new Attempt(job).run(false), { version: RELEASE });
+  if (handlesFailures) flows.onJobFailed((job) => new Attempt(job).run(true));
+  if (handlesUnread && IS_CURRENT) flows.onUnread((flow, { value }) => void record(flow, 'unread', { value }));
+  return flows;
+}
+
+const kinds = [
+  kind('plain'),
+  kind('strict', { isStrict: true }),
+  kind('compensated', { handlesFailures: true }),
+  kind('complete', { isStrict: true, handlesFailures: true, handlesUnread: true }),
+];
+const handlers = new Map(kinds.map((flows) => [flows.name, flows.nodeHandler((request) => request.url.split('/')[2], serve)]));
+const server = createServer((request, response) => handlers.get(request.url.split('/')[1])(request, response));
+attach(server.listen(process.env.PORT, '127.0.0.1'), kinds);

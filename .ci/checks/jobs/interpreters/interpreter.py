@@ -1,0 +1,259 @@
+"""Runs the programs of ../scenario.py with the Python SDK, and logs the events of ../history.py. It also runs on the SDK of 0.1.3."""
+
+import asyncio
+import itertools
+import json
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import funk_cluster
+import uvicorn
+from funk_cluster import AsyncEntity, AsyncJob, GiveUp, Kind
+from funk_cluster.asgi import FunkMiddleware, entity
+
+Json = dict[str, Any]
+
+FOLDER, RELEASE = Path(os.environ["SHARED"]), int(os.environ["RELEASE"])
+IS_CURRENT = hasattr(Kind, "on_unread")
+JOB = "work"
+# In seconds.
+BACKOFF, MAX_BACKOFF, DELAY, POLL_INTERVAL = 0.02, 0.5, 0.1, 0.05
+
+log = os.open(FOLDER / "events", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+tokens = (f"{os.getpid()}-{number}" for number in itertools.count())
+
+
+class Declined(Exception):
+    def __init__(self, token: str) -> None:
+        super().__init__(token)
+        # No stored copy can have this.
+        self.private: Callable[[], bool] = lambda: True
+
+
+def note(flow: AsyncEntity, sort: str, **fields: object) -> None:
+    os.write(log, f"\n{json.dumps({'key': flow.key, 'type': sort, **fields})}\n".encode())
+
+
+def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: object) -> str:
+    """Logs an event, and appends it to the ledger."""
+    entry = entry or next(tokens)
+    note(flow, sort, entry=entry, **fields)
+    flow.log("ledger", str).append(entry)
+    return entry
+
+
+async def increment(flow: AsyncEntity) -> int:
+    count: int = await flow.get()
+    flow.set(count + 1)
+    return count
+
+
+def count_run(*names: str) -> int:
+    """How often any process has called this with these names before."""
+    with open(FOLDER / " ".join(names), "ab", buffering=0) as file:
+        file.write(b".")
+        return file.tell() - 1
+
+
+def program_of(flow: AsyncEntity) -> Json:
+    return dict(json.loads((FOLDER / f"{flow.key}.json").read_bytes())[RELEASE - 1])
+
+
+def policy(attempts: int | None) -> Json:
+    return {"backoff": BACKOFF, "max_backoff": MAX_BACKOFF} | ({"attempts": attempts} if attempts else {})
+
+
+def describe(error: Exception) -> Json:
+    try:
+        is_original = isinstance(error, Declined) and error.private() is True
+    except Exception:
+        is_original = False
+    text = str(error) if isinstance(error, Declined | GiveUp) else repr(error)
+    if IS_CURRENT and isinstance(error, funk_cluster.StepTimeout | funk_cluster.StepConflict):
+        text = "timeout" if isinstance(error, funk_cluster.StepTimeout) else "conflict"
+    return {"error": text, "gives_up": isinstance(error, GiveUp), "is_original": is_original}
+
+
+class Attempt:
+    def __init__(self, job: AsyncJob) -> None:
+        self.job, self.program, self.scope = job, program_of(job), ""
+        token = next(tokens)
+        self.note, self.record = partial(note, job, attempt=token), partial(record, job, attempt=token)
+        # The operation that has raised each error.
+        self.raised = dict[BaseException, str]()
+
+    async def run(self, is_failure: bool) -> None:
+        job = self.job
+        self.note("start", release=RELEASE, version=job.version if IS_CURRENT else None)
+        if is_failure:
+            self.note("begun", run=await job.result("open"), ids={name: await job.begun(name) for name in self.program["steps"]})
+        self.scope = await job.update_once("open-failure" if is_failure else "open", lambda _: self.record("open", is_failure=is_failure))
+        self.note("scope", scope=self.scope)
+        try:
+            await self.block(self.program["failed" if is_failure else "job"])
+        except Exception as error:
+            self.note("raise", name=self.raised.get(error), gives_up=isinstance(error, GiveUp))
+            raise
+        if is_failure and self.program["keeps"]:
+            await job.keep_steps()
+        self.record("return")
+
+    async def block(self, operations: list[Json]) -> None:
+        for operation in operations:
+            match operation["op"]:
+                case "give_up":
+                    raise GiveUp("the program gives up")
+                case "catch":
+                    await self.catch(operation)
+                case "parallel":
+                    ends = await asyncio.gather(*map(self.block, operation["branches"]), return_exceptions=True)
+                    # What ends the attempt comes before the errors of steps.
+                    for error in sorted(filter(None, ends), key=lambda error: isinstance(error, Exception)):
+                        raise error
+                case _:
+                    if not await self.call(operation):
+                        await self.block(operation.get("otherwise", []))
+
+    async def catch(self, operation: Json) -> None:
+        try:
+            return await self.block(operation["body"])
+        except GiveUp:
+            raise
+        except Exception:
+            pass
+        await self.block(operation["handler"])
+
+    async def call(self, operation: Json) -> bool:
+        """Returns False after a timeout."""
+        name = operation["name"]
+        self.note("call", operation=operation)
+        try:
+            winner, value = await self.perform(operation)
+        except Exception as error:
+            self.raised[error] = name
+            self.note("outcome", name=name, **describe(error))
+            raise
+        self.note("outcome", name=name, winner=winner if value else None, value=value)
+        return value is not None
+
+    async def perform(self, operation: Json) -> tuple[str, str | None]:
+        job, name, timeout = self.job, operation["name"], operation.get("timeout")
+        match operation["op"]:
+            case "step":
+                return name, await job.step(name, partial(self.act, operation), **self.options(operation))
+            case "update":
+                return name, await job.update_once(name, lambda _: self.act(operation, None))
+            case "restart":
+                return name, await job.update_once(name, lambda _: self.restart())
+            case "sleep":
+                return name, await job.sleep(name, timeout)
+            case "wait":
+                return name, await job.wait_for(name, timeout=timeout)
+            case "event":
+                return name, await job.next_event(name, timeout=timeout)
+        steps = {step["name"]: self.racer(step) for step in operation["steps"]}
+        winner = await job.race(name, signals=operation["signals"], events=operation["events"], steps=steps, timeout=timeout)
+        return (winner.name, winner.value) if winner else (name, None)
+
+    def racer(self, step: Json) -> object:
+        return funk_cluster.Step(partial(self.act, step), **self.options(step)) if IS_CURRENT else partial(self.act, step)
+
+    def options(self, step: Json) -> Json:
+        options = policy(step["attempts"]) if "attempts" in step else {}
+        options |= {"timeout": step["timeout"]} if "timeout" in step else {}
+        options |= {"retry": lambda _, number: number < step["retry"] and BACKOFF} if "retry" in step else {}
+        return options | ({"migrate": lambda version, old: f"{old}<{version}"} if IS_CURRENT else {})
+
+    def restart(self) -> str:
+        if not count_run(self.job.key, "restart"):
+            self.record("restart")
+            self.job.start_job(JOB, **policy(self.program["attempts"]))
+        return "done"
+
+    async def act(self, step: Json, id: str | None) -> str:
+        job, token, plans = self.job, next(tokens), step["tries"]
+        self.note("try", name=step["name"], token=token, id=id, number=job.try_number if IS_CURRENT and id else None)
+        *effects, how = plans[min(count_run(self.scope, step["name"]), len(plans) - 1)].split()
+        for effect in effects:
+            match effect:
+                case "write":
+                    self.record("write", token=token)
+                case "add":
+                    self.record("write", token=token, count=await increment(job))
+                case "commit":
+                    self.note("commit", token=token)
+                    await job.commit()
+                    self.note("committed", token=token)
+                case "delay":
+                    await asyncio.sleep(DELAY)
+                case "hold":
+                    self.note("hold", token=token)
+                    while not (FOLDER / token).exists():
+                        await asyncio.sleep(POLL_INTERVAL)
+        self.note("end", token=token, how=how)
+        if how == "hang":
+            await asyncio.Event().wait()
+        if how != "return":
+            raise GiveUp(token) if how == "give_up" else Declined(token)
+        return token
+
+
+async def obey(flow: AsyncEntity, command: str, value: str) -> object:
+    verb, _, name = command.partition(" ")
+    match verb:
+        case "start" | "ensure":
+            return (flow.start_job if verb == "start" else flow.ensure_job)(JOB, **policy(program_of(flow)["attempts"]))
+        case "signal" | "event":
+            return await (flow.signal_job if verb == "signal" else flow.send_event)(JOB, name, value)
+        case "abort":
+            return flow.abort_job(JOB, "an order has aborted it")
+        case "cancel":
+            return flow.cancel_job(JOB)
+        case "resume":
+            return await flow.resume_job(JOB)
+    return [value for _, value in await flow.take_unread_signals(JOB)]
+
+
+async def serve(scope: Json, receive: Callable[[], Awaitable[Json]], send: Callable[[Json], Awaitable[None]]) -> None:
+    body, has_more = b"", True
+    while has_more:
+        message = await receive()
+        body, has_more = body + message.get("body", b""), message.get("more_body", False)
+    flow, commands, entry = entity(scope), json.loads(body), next(tokens)
+    has_job = await flow.has_job(JOB)
+    ledger = [each.value for each in await flow.log("ledger", str).read(limit=1000)]
+    count = {"count": await increment(flow)} if commands else {}
+    replies = [await obey(flow, command, f"{entry}.{index}") for index, command in enumerate(commands)]
+    record(flow, "order", entry, do=commands, replies=replies, has_job=has_job, release=RELEASE, **count)
+    reply = json.dumps([*ledger, entry]).encode()
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(reply))]})
+    await send({"type": "http.response.body", "body": reply})
+
+
+async def run_job(job: AsyncJob) -> None:
+    await Attempt(job).run(is_failure=False)
+
+
+async def compensate(job: AsyncJob, _reason: str) -> None:
+    await Attempt(job).run(is_failure=True)
+
+
+async def hand_back(flow: AsyncEntity, signal: Any) -> None:
+    record(flow, "unread", value=signal.value)
+
+
+def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False) -> Kind:
+    flows = Kind(name, int, **({"strict_jobs": is_strict} if IS_CURRENT else {}))
+    flows.job(JOB, **({"version": RELEASE} if IS_CURRENT else {}))(run_job)
+    if handles_failures:
+        flows.on_job_failed(compensate)
+    if handles_unread and IS_CURRENT:
+        flows.on_unread(hand_back)
+    return flows
+
+
+kinds = [kind("plain"), kind("strict", is_strict=True), kind("compensated", handles_failures=True), kind("complete", True, True, True)]
+uvicorn.run(FunkMiddleware(serve, kinds), port=int(os.environ["PORT"]), log_level="warning", lifespan="off", ws="none")

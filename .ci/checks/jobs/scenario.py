@@ -1,0 +1,118 @@
+"""A scenario is the program of one job, and the orders that its entity gets. It is JSON, in which all but `kind`, `job` and `world` is optional:
+
+  kind       one of KINDS
+  attempts   the limit of the job's policy
+  job        a list of operations
+  failed     the operations of the handler of its failure
+  keeps      whether that handler keeps the job
+  world      a list of orders
+  name       of a pinned scenario
+  catches    the deliberate faults that a pinned scenario shows, each with the rule of the model that it breaks
+
+Each operation has `op`. With `only`, it exists in only that release of the program, 1 or 2.
+
+  step       `name`, `tries`, and the options `attempts`, `timeout` and `retry`: the number of the try from which the program stops retrying
+  update     `name` and `tries`, for `update_once`
+  restart    `name`. An `update_once` that starts the job anew, once for each key
+  sleep      `name` and `timeout`
+  wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
+  event      the same for the next event
+  race       the same with `signals`, `events` and `steps`
+  catch      `body`, and `handler` for any error but `GiveUp`
+  parallel   `branches`. It awaits all, and then raises the error of the first that has one
+  give_up
+
+The n-th run of an action follows the n-th item of `tries`, or the last one. Its words are effects, and then `return`, `throw`, `give_up` or `hang`:
+
+  write      appends an entry to the entity's ledger
+  add        does the same, and also reads and increments the entity's counter
+  commit     commits the changes so far
+  delay      takes some time
+  hold       blocks while the world has orders for a held try
+
+An order runs the commands in `do` in one transaction: `start`, `ensure`, `signal NAME`, `event NAME`, `abort`, `cancel`, `resume` and `take`.
+The order `deploy` waits until all nodes run release 2. An order is sent when its job is at rest, or earlier if `when` says so:
+after that number of further events, or with "hold" during a held try.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+Json = dict[str, Any]
+Block = list[Json]
+
+RELEASES = (1, 2)
+WAITS = ("sleep", "wait", "event", "race")
+DEPLOY = ["deploy"]
+
+
+@dataclass(frozen=True)
+class Kind:
+    is_strict: bool
+    handles_failures: bool
+    handles_unread: bool
+
+
+KINDS = {
+    "plain": Kind(is_strict=False, handles_failures=False, handles_unread=False),
+    "strict": Kind(is_strict=True, handles_failures=False, handles_unread=False),
+    "compensated": Kind(is_strict=False, handles_failures=True, handles_unread=False),
+    "complete": Kind(is_strict=True, handles_failures=True, handles_unread=True),
+}
+
+
+def operations(block: Block) -> Iterator[Json]:
+    """All operations of a block, also the nested ones."""
+    for operation in block:
+        yield operation
+        for inner in (*(operation.get(field, []) for field in ("body", "handler", "otherwise", "steps")), *operation.get("branches", [])):
+            yield from operations(inner)
+
+
+def _in_release(value: Any, release: int) -> Any:
+    if isinstance(value, dict):
+        return {field: _in_release(inner, release) for field, inner in value.items()}
+    if isinstance(value, list):
+        return [_in_release(item, release) for item in value if not isinstance(item, dict) or item.get("only", release) == release]
+    return value
+
+
+def programs(scenario: Json) -> list[Json]:
+    """What an interpreter runs in each release."""
+    steps = sorted({operation["name"] for operation in operations(scenario["job"]) if operation["op"] == "step"})
+    program = {"attempts": None, "failed": [], "keeps": False, **scenario, "world": None, "steps": steps}
+    return [_in_release(program, release) for release in RELEASES]
+
+
+def _step_ends(step: Json, is_in_race: bool, is_caught: bool, has_limit: bool, may_fail: bool) -> bool:
+    ends = [plan.split()[-1] for plan in step["tries"]]
+    if not ends or ("hang" in ends and not is_in_race and "timeout" not in step) or ("give_up" in ends and not may_fail):
+        return False
+    if "retry" in step and "attempts" not in step:
+        return False
+    always_fails = ends[-1] == "throw" or (ends[-1] == "hang" and "timeout" in step)
+    return not always_fails or is_caught or (may_fail and (has_limit or "attempts" in step))
+
+
+def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) -> bool:
+    def ends(operation: Json) -> bool:
+        match operation["op"]:
+            case "step" | "update":
+                return _step_ends(operation, False, is_caught, has_limit, may_fail)
+            case "sleep":
+                return "timeout" in operation
+            case "race":
+                has_source = any(operation.get(field) for field in ("signals", "events", "steps"))
+                return has_source and all(_step_ends(step, True, is_caught, has_limit, may_fail) for step in operation.get("steps", []))
+            case "catch":
+                return _block_ends(operation["body"], True, has_limit, may_fail)
+        return operation["op"] != "give_up" or may_fail
+
+    inner = (inner for each in block for inner in (each.get("handler", []), each.get("otherwise", []), *each.get("branches", [])))
+    return all(map(ends, block)) and all(_block_ends(each, is_caught, has_limit, may_fail) for each in inner)
+
+
+def comes_to_rest(scenario: Json) -> bool:
+    """Whether a correct implementation ends the job, or leaves it waiting. Any other job would be retried without end."""
+    return _block_ends(scenario["job"], False, "attempts" in scenario, True) and _block_ends(scenario.get("failed", []), False, False, False)

@@ -1,0 +1,199 @@
+"""The model of steps and their tries: the rules W1, W6, W7, W10, W13, W16 and W17.
+
+An attempt that has been replaced may log its events late. So a fact binds only the operations that were called after it was seen.
+"""
+
+from collections import defaultdict
+from itertools import combinations
+
+from .history import Call, History, Try, require
+from .scenario import KINDS, Json
+
+# What `migrate` appends to a result, before the version that it was given.
+MIGRATED = "<"
+
+
+class Steps:
+    def __init__(self, scenario: Json, history: History) -> None:
+        self.kind, self.has_limit, self.history = KINDS[scenario["kind"]], "attempts" in scenario, history
+        self.calls = [call for attempt in history.attempts.values() for call in attempt.calls]
+        # By scope and name.
+        self.tries = defaultdict[tuple[str | None, str], list[Try]](list)
+        for each in history.tries.values():
+            self.tries[each.call.attempt.scope, each.step["name"]].append(each)
+        # The tries whose results the job has seen.
+        self.stored = set[Try]()
+
+    def check(self, is_undisturbed: bool) -> None:
+        self.check_results()
+        self.check_errors()
+        self.check_handled_errors()
+        self.check_resumed_errors()
+        self.check_ids()
+        self.check_changes()
+        self.check_versions()
+        for tries in self.tries.values():
+            if all(each.number for each in tries):
+                self.check_numbers(tries, is_undisturbed)
+
+    def check_results(self) -> None:
+        for call in self.calls:
+            if not call.outcome or "error" in call.outcome:
+                continue
+            name = call.outcome.get("winner") or call.name
+            if all(step["name"] != name for step in call.steps):
+                continue
+            token, _, migrated = call.outcome["value"].partition(MIGRATED)
+            tries = self.tries[call.attempt.scope, name]
+            source = next((each for each in tries if each.token == token and each.how == "return"), None)
+            require(source, "replay", f"no try of {name} has returned {token}")
+            assert source
+            self.stored.add(source)
+            require(len(self.stored & {*tries}) == 1, "replay", f"{name} has had two results")
+            for each in tries:
+                require(each.call.at < call.outcome["at"], "replay", f"{each} has run although the step had a result")
+            writer, reader = source.call.attempt, call.attempt
+            if reader.version is not None:
+                require(writer.release <= reader.release, "versions", f"older code has read the result of {source}")
+                is_migrated = writer.release < reader.release and source.step["op"] == "step"
+                require(migrated == (str(writer.release) if is_migrated else ""), "versions", f"the result of {source} was read as {call.outcome['value']}")
+
+    def check_errors(self) -> None:
+        """A job sees only the errors of its own actions, and with a policy only the last one."""
+        for call in self.calls:
+            if not call.outcome or (error := call.outcome.get("error")) is None:
+                continue
+            tries = [each for step in call.steps for each in self.tries[call.attempt.scope, step["name"]]]
+            if error == "timeout":
+                require(any("timeout" in step for step in call.steps), "errors", f"{call.name} has timed out without a timeout")
+            elif error == "conflict":
+                require(any(each.has_read for each in tries), "errors", f"{call.name} has had a conflict without a read")
+            else:
+                source = next((each for each in tries if each.token == error and each.how in ("throw", "give_up")), None)
+                require(source, "errors", f"no try of {call.name} has thrown {error!r}")
+                assert source
+                require(call.outcome["gives_up"] == (source.how == "give_up"), "errors", f"the error of {source} has changed its class")
+                is_last = source.how == "give_up" or source.number is None or source.number >= _limit(source.step)
+                require(is_last, "tries", f"the job has seen the error of {source}, which was to be retried")
+
+    def check_handled_errors(self) -> None:
+        raised = [(event["at"], _use(self.history.call_at[event["at"]])) for event in self.history.of_type("raise") if event["name"]]
+        for call in self.calls:
+            if not call.outcome or "error" not in call.outcome or (stored_at := _next_commit(call, call.outcome["at"])) is None:
+                continue
+            for later in self.calls:
+                if later.at < stored_at or _use(later) != _use(call):
+                    continue
+                seen_at = later.outcome["at"] if later.outcome else len(self.history.events)
+                # An error that ends an attempt is deleted.
+                if any(call.at < at < seen_at and use == _use(call) for at, use in raised):
+                    continue
+                require(not later.tries, "replay", f"{call.name} has run again after the job had handled its error {call.outcome['error']}")
+                for field in ("error", "is_original") if self.kind.is_strict else ("error",):
+                    is_same = not later.outcome or later.outcome.get(field) == call.outcome[field]
+                    require(is_same, "replay", f"the events {call.outcome['at']} and {seen_at} differ in `{field}`")
+
+    def check_resumed_errors(self) -> None:
+        """W14: resuming deletes the error that has ended the job."""
+        # Otherwise an abort or a crash may have ended the job, before its last attempt could report its error.
+        if self.kind.handles_failures or self.has_limit:
+            return
+        for order in self.history.committed:
+            if ("resume", True) not in zip(order.get("do", ()), order.get("replies", ()), strict=True):
+                continue
+            raised = [event for event in self.history.of_type("raise") if event["at"] < order["at"] and event["name"]]
+            final = self.history.call_at[raised[-1]["at"]].outcome if raised else None
+            if final and final["error"] in self.history.tries:
+                is_replayed = any(call.at > order["at"] and call.outcome and call.outcome.get("error") == final["error"] for call in self.calls)
+                require(not is_replayed, "replay", f"the error {final['error']} has ended the job, and was replayed after it was resumed")
+
+    def check_ids(self) -> None:
+        owners = dict[str, tuple[str | None, str]]()
+        for step, tries in self.tries.items():
+            ids = {each.id for each in tries if each.id}
+            require(len(ids) <= 1, "ids", f"{step[1]} has had the ids {sorted(ids)}")
+            require(all(owners.setdefault(id, step) == step for id in ids), "ids", f"{step[1]} has the id of another step")
+        # A later commit proves that the attempt was current when it read.
+        current = {event["attempt"] for event in self.history.committed if event["type"] == "open"}
+        for event in self.history.of_type("begun"):
+            for name, id in event["ids"].items() if event["attempt"] in current and event["run"] else ():
+                for each in self.tries.get((event["run"], name), ()):
+                    require(id == each.id or (id is None and each.at > event["at"]), "ids", f"`begun` has returned {id} for {each}")
+                was_called = any(call.attempt.scope == event["run"] and step["name"] == name for call in self.calls for step in call.steps)
+                require(id is None or was_called, "ids", f"`begun` has returned an id for {name}, which was never called")
+
+    def check_changes(self) -> None:
+        for tries in self.tries.values():
+            finished = {each for each in tries if self._has_committed_its_end(each)} | (self.stored & {*tries})
+            require(len(finished) <= 1, "atomicity", f"the changes or results of these were all committed: {sorted(map(str, finished))}")
+        counts = [event["count"] for event in self.history.committed if "count" in event]
+        require(counts == list(range(len(counts))), "atomicity", f"the committed increments have read {counts}")
+
+    def _has_committed_its_end(self, each: Try) -> bool:
+        """Checks each transaction of a try, and returns whether the ledger has the one that belongs to its result."""
+        found = set[bool]()
+        for event in each.events:
+            if event["type"] == "write":
+                found.add(event["entry"] in self.history.entries)
+                require(len(found) == 1, "atomicity", f"a part of the changes of {each} was committed")
+            elif event["type"] == "committed":
+                require(False not in found, "atomicity", f"a commit of {each} was lost")
+                found.clear()
+        if each.events and [event["type"] for event in each.events if event["type"] != "end"][-1:] == ["commit"]:
+            return False
+        require(True not in found or each.how == "return", "atomicity", f"the changes of {each} were committed, which has not returned")
+        require(False not in found or each not in self.stored, "atomicity", f"the result of {each} was stored without its changes")
+        return True in found
+
+    def check_versions(self) -> None:
+        attempts = self.history.attempts
+        for opened in self.history.committed:
+            if opened["type"] != "open":
+                continue
+            first = attempts[opened["attempt"]]
+            own = [attempt for attempt in attempts.values() if attempt.scope == opened["entry"] and attempt.version is not None]
+            require(all((attempt.version or 1) <= attempt.release for attempt in own), "versions", f"older code has continued {opened['entry']}")
+            if opened["is_failure"]:
+                continue
+            require(all(attempt.version == (first.version or 1) for attempt in own), "versions", f"the version of {opened['entry']} has changed")
+            # An earlier attempt may have stored the version with the beginning of its first step.
+            releases = {attempt.release for attempt in attempts.values() if attempt.start <= first.start}
+            require(first.version in (None, *releases), "versions", f"{opened['entry']} has a version under which it has not begun")
+
+    def check_numbers(self, tries: list[Try], is_undisturbed: bool) -> None:
+        numbers = {each: each.number or 0 for each in tries}
+        for earlier, later in combinations(tries, 2):
+            if earlier.call.attempt is later.call.attempt:
+                require(numbers[earlier] < numbers[later], "tries", f"{later} has not got a higher number than {earlier}")
+            elif earlier.at < later.call.at:
+                require(numbers[earlier] <= numbers[later], "tries", f"{later} has a lower number than {earlier}")
+                is_cut = earlier.call.operation["op"] == "race" or self._resumes_before(later)
+                require(not is_undisturbed or is_cut or numbers[earlier] < numbers[later], "tries", f"{later} repeats {earlier} without a crash")
+        for each in tries:
+            failed = [numbers[other] for other in tries if other.how in ("throw", "give_up") or other.has_read]
+            require("timeout" in each.step or numbers[each] - 1 in (0, *failed), "tries", f"the number of {each} has risen without an error")
+            if "attempts" in each.step:
+                # The policy begins anew after the job has seen its last error, and when the job is resumed.
+                own = (call for call in self.calls if call.name == each.call.name and call.attempt.scope == each.call.attempt.scope)
+                rounds = 1 + self._resumes_before(each) + sum(bool(call.outcome and call.outcome["at"] < each.at) for call in own)
+                require(numbers[each] <= rounds * _limit(each.step), "tries", f"{each} exceeds its policy")
+
+    def _resumes_before(self, each: Try) -> int:
+        return sum("resume" in event.get("do", ()) and event["at"] < each.at for event in self.history.committed)
+
+
+def _limit(step: Json) -> int:
+    """The number of the try whose error the job sees first."""
+    return int(min(step.get("attempts", 1), step.get("retry", step.get("attempts", 1))))
+
+
+def _use(call: Call) -> tuple[str | None, str, int]:
+    return call.attempt.scope, call.name, call.use
+
+
+def _next_commit(call: Call, at: int) -> int | None:
+    """The position of the first event that proves a commit of the call's attempt, for an operation that was called after `at`."""
+    later = [other for other in call.attempt.calls if other.at > at]
+    # An update needs no commit before its action.
+    begun = [each.at for other in later for each in other.tries if each.step["op"] == "step"]
+    return min([*begun, *(other.outcome["at"] for other in later if other.outcome and "error" not in other.outcome)], default=None)
