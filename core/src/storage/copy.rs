@@ -25,7 +25,7 @@ pub(super) fn copy(
     backup: &Path,
     entities: Entities,
 ) -> io::Result<()> {
-    private::create_dir(backup)?;
+    private::dir().create(backup)?;
     fill(files, dir, backup, entities).inspect_err(|_| {
         // A partial backup could be mistaken for a complete one.
         let _ = fs::remove_dir_all(backup);

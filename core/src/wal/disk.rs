@@ -23,7 +23,7 @@ impl Disk {
         if let Some(parent) = parent.filter(|parent| !parent.exists()) {
             Self::create(parent)?;
         }
-        match private::create_dir(dir) {
+        match private::dir().create(dir) {
             Ok(()) => sync_directory(parent.unwrap_or(Path::new(".")))?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
             Err(error) => return Err(error),

@@ -1,7 +1,6 @@
 //! Creates files and directories that only their owner can read, because they hold users' data.
 
 use std::fs::{DirBuilder, OpenOptions};
-use std::io;
 use std::path::Path;
 
 #[cfg(unix)]
@@ -17,14 +16,14 @@ pub(crate) fn file() -> OpenOptions {
     options
 }
 
-/// Creates a directory with the mode 0700. Its parent must exist.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+/// A builder that gives a new directory the mode 0700.
+pub(crate) fn dir() -> DirBuilder {
     let mut builder = DirBuilder::new();
     #[cfg(unix)]
     if !mutated(Mutant::FilesFollowUmask) {
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     }
-    builder.create(dir)
+    builder
 }
 
 /// Whether all users of the machine can read a file in this directory. It ignores the modes of the directory's parents.

@@ -7,15 +7,16 @@
 //! | `.NAME.fence/` | the newest token and the operations in flight, which fence without the lock: [`fence`] |
 
 use std::collections::BTreeMap;
+use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::{fs, io};
 
 use tokio::sync::oneshot;
 
 use crate::runtime::Environment;
 use crate::types::ids::Epoch;
+use crate::wal::private;
 
 mod fence;
 mod mount;
@@ -131,14 +132,17 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> FencedError + use<> {
 }
 
 impl FencedDir {
-    /// Opens a folder, or creates it.
+    /// Opens a folder, or creates it. Only its owner can read a new one. If the nodes run as different users, create it beforehand.
     ///
     /// # Errors
     ///
     /// [`FencedError::Io`] if the folder cannot be created.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, FencedError> {
         let dir = dir.into();
-        fs::create_dir_all(&dir).map_err(io_error(&dir))?;
+        private::dir()
+            .recursive(true)
+            .create(&dir)
+            .map_err(io_error(&dir))?;
         Ok(Self {
             path: Arc::new(dir),
             mount: Arc::new(System),

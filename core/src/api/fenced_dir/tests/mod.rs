@@ -1,4 +1,4 @@
-use std::fs::File;
+use std::fs::{self, File};
 use std::pin::pin;
 use std::sync::Barrier;
 use std::time::Duration;
@@ -28,6 +28,15 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&*self.0.path);
     }
+}
+
+#[cfg(unix)]
+#[test]
+fn a_new_folder_is_private() {
+    use std::os::unix::fs::MetadataExt;
+
+    let scratch = Scratch::new("fenced-private");
+    assert_eq!(scratch.0.path.metadata().unwrap().mode() & 0o077, 0);
 }
 
 #[tokio::test]
