@@ -1,7 +1,7 @@
 // `npm run test:shop` runs this under `funk dev --chaos`.
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
-import { test } from 'node:test';
+import { after, test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { FunkError } from 'funk-cluster';
@@ -15,6 +15,8 @@ const SETTLE_TIMEOUT_MS = 120_000;
 
 const cluster = Cluster.attach();
 const { client } = cluster;
+// Fails if a job has left a signal unread.
+after(() => cluster.stop());
 
 /** Polls until the result is as expected, and returns it. */
 async function eventually<T>(look: () => Promise<T>, holds: (found: T) => boolean): Promise<T> {

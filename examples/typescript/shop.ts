@@ -21,7 +21,7 @@ export interface Order {
 const users = new Kind<{ name: string }>('user', { state: 'inline' });
 const carts = new Kind<string[]>('cart', { state: 'inline' });
 const stock = new Kind<number>('stock', { state: 'inline' });
-const orders = new Kind<Order>('order', { state: 'inline' });
+const orders = new Kind<Order>('order', { state: 'inline', strictJobs: true });
 const byState = orders.index('state', (order) => [[order.state, order.placed]]);
 
 const SignUp = message<{ name: string }, { id: string }>('SignUp');

@@ -99,9 +99,9 @@ def types(copy: Copy, _: Options) -> None:
 
 def tests(copy: Copy, options: Options) -> None:
     copy.build()
-    for name in ("client", "values", "terms", "routes"):
+    for name in ("client", "values", "terms", "routes", "errors"):
         copy.run_test(name)
-    for name in ("entity", "frameworks", "kinds"):
+    for name in ("entity", "frameworks", "kinds", "jobs"):
         copy.run_test(name, {"FUNK_PROGRAM": options.funk})
 
 

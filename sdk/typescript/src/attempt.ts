@@ -1,65 +1,82 @@
 // One attempt of a job: its steps and waits, which may run at once, and how it ends (docs/building/steps.md).
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
+import { Due, WAIT } from './due.js';
 import { FunkError } from './error.js';
-import { causes, excuse, GiveUp, isExcused, loadError, reading, reasonToGiveUp, storeError } from './failures.js';
+import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict } from './failures.js';
 import { logIfIgnored } from './ignored.js';
-import { bodyOf, checkName, never, operation, requireV2, run, type Method, type Reply, type Stored } from './protocol.js';
-import { checked } from './readback.js';
+import { bodyOf, checkName, never, operation, request, requireV2, run, type Reply, type Stored } from './protocol.js';
 import { Replay } from './replay.js';
-import type { Session } from './session.js';
+import { decodeResult, encodeResult, type Reading } from './results.js';
+import { CONFLICT, type Session } from './session.js';
+import { loadError, storeError, type Failure } from './stored-errors.js';
+import type { Transaction } from './transaction.js';
+import { enclosingTry, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
 
 const [STORED, FAILED, PENDING] = [200, 203, 205];
 /** The proxy keeps no more of a reason. */
 const MAX_REASON_CHARACTERS = 1024;
-const MAX_RESULT_BYTES = 512 << 10;
-/** How often a wait asks for its outcome while steps keep the attempt running. */
-const POLL_INTERVAL_MS = 100;
 /** How long an attempt waits for the steps of one that was stopped. An action may ignore its signal, and hang. */
 const MAX_OVERLAP_WAIT_MS = 30_000;
 
 /** An action throws this to run again, although nothing has failed. */
 export const NOT_YET = Symbol('not yet');
-
-/** The step whose action is running, with the turn that it holds if it is an `updateOnce`, and the number of operations that it awaits. */
-const inside = new AsyncLocalStorage<{ attempt: Attempt; id: string; update: Promise<void> | undefined; nested: number }>();
-/** For each job of this process that was stopped during a step: the end of its actions. */
-const stopped = new Map<string, Promise<void>>();
-
-/** The id of the step of this session whose action is running. */
-export function currentStep(session: Session): string | undefined {
-  const step = inside.getStore();
-  return step?.attempt.session === session ? step.id : undefined;
-}
-
-export interface StepPlan<R> {
-  name: string;
-  action: (id: string) => R | Promise<R>;
-  codec: Codec<R>;
-  /** The parameters of its policy for retries, if it has one. */
-  policy?: string;
-  /** Aborts when the step has lost its race. The job then has the transaction, and the outcome is dropped. */
-  lost?: AbortSignal;
-}
-
 /** What an operation throws once its attempt has ended. The job never sees it. */
 const ENDED = Symbol('ended');
 
+/** For each job of this process that was stopped during a step: the end of its actions. */
+const stopped = new Map<string, Promise<void>>();
+
+/** What the proxy and the program say about a job. */
+export interface Setup {
+  /** Whether the proxy stores the errors of steps, and has races. */
+  hasWorkflows: boolean;
+  /** Whether it has outcomes of earlier attempts. */
+  hasReplay: boolean;
+  /** Whether it gives each try a transaction, and has kept jobs and versions. */
+  hasTries: boolean;
+  /** The version under which the job began, unless it begins now. */
+  begunVersion: number | undefined;
+  /** The version in which this program has the job. */
+  version: number;
+  isStrict: boolean;
+}
+
+/** Where a step is called. */
+interface Call {
+  caller: Try | undefined;
+  cancel: AbortSignal | undefined;
+  /** The turn that the step holds, if it is an `updateOnce`. */
+  update: Promise<void> | undefined;
+  /** Whether the step has not asked the proxy yet. */
+  isFirst: boolean;
+}
+
+/** The error that a step throws. */
+interface Raised extends Failure {
+  isReplayed?: boolean;
+  /** What the action has thrown, if the job gets a copy. */
+  original?: unknown;
+}
+
 export class Attempt {
-  /** The steps and waits that have not ended, and how many of them are pending. */
+  /** How many steps and waits have not ended. */
   #open = 0;
-  #pending = 0;
+  /** Those of them that are pending, by name. Each function says whether its operation can continue. */
+  readonly #pending = new Map<string, () => boolean>();
   #actions = 0;
+  /** How many of the actions have a step or a wait of their own open. */
+  #blocked = 0;
   readonly #steps = new Set<string>();
   #wait: string | undefined;
-  /** Set while an `updateOnce` needs the transaction for itself. */
+  /** Set while an `updateOnce` runs. A commit of another branch would take its lock. */
   #update: Promise<void> | undefined;
-  /** The last error of each step. */
-  readonly #raised = new Map<string, unknown>();
+  /** The last error of each step, the newest last. */
+  readonly #raised = new Map<string, Raised>();
   /** The errors that are about to be thrown. */
-  readonly #throwing = new Set<{ at: number }>();
+  readonly #throwing = new Set<Failure>();
   readonly #replay = new Replay();
+  readonly #due: Due;
   #hasReturned = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
@@ -68,11 +85,31 @@ export class Attempt {
 
   constructor(
     readonly session: Session,
-    /** Whether the proxy stores the errors of steps, and has races. */
-    private readonly hasWorkflows: boolean,
-    /** Whether it has outcomes of earlier attempts. */
-    private readonly hasReplay: boolean,
-  ) {}
+    readonly setup: Setup,
+  ) {
+    session.hasTries = setup.hasTries;
+    session.currentTry = () => this.#caller()?.transaction;
+    session.requireTries = (feature) => this.requireTries(feature);
+    session.onEnd = session.onSuspend = () => this.#notify();
+    this.#due = new Due(session.url, setup.hasTries, () => [...this.#pending.keys()], () => this.#notify());
+  }
+
+  /** The try whose action is calling. Unless the kind is strict, what a successful try leaves running belongs to its caller. */
+  #caller(): Try | undefined {
+    let caller = enclosingTry(this.session);
+    while (caller?.hasResult && caller.transaction.isClosed && !this.setup.isStrict) caller = caller.caller;
+    return caller;
+  }
+
+  /** The transaction in which a step or a wait of this caller asks. It may outlast the caller's try. */
+  #transactionOf(caller: Try | undefined): Transaction {
+    return caller && !caller.transaction.isClosed ? caller.transaction : this.session.own;
+  }
+
+  /** Aborts when the calling code is to stop. */
+  get signal(): AbortSignal {
+    return this.#caller()?.cancelled ?? this.session.controller.signal;
+  }
 
   #notify(): void {
     for (const listener of this.#listeners) listener();
@@ -108,7 +145,11 @@ export class Attempt {
   }
 
   requireWorkflows(): void {
-    if (!this.hasWorkflows) this.abort(excuse(new FunkError(501, 'this needs funk proxy 0.1.3 or later on all nodes')));
+    if (!this.setup.hasWorkflows) this.abort(excuse(new FunkError(501, 'this needs funk proxy 0.1.3 or later on all nodes')));
+  }
+
+  requireTries(feature: string): void {
+    if (!this.setup.hasTries) this.abort(excuse(new FunkError(501, `${feature} needs funk proxy 0.1.4 or later on all nodes`)));
   }
 
   path(resource: string, name: string): string {
@@ -118,27 +159,23 @@ export class Attempt {
 
   /** Runs an operation of the job. If the attempt ends meanwhile, the result never settles. */
   track<R>(work: () => Promise<R>): Promise<R> {
-    const outer = inside.getStore();
-    // The first operation that an action awaits takes the place of its step. It does settle, because that step has to end too.
-    if (outer?.attempt === this) {
-      if (outer.nested++ > 0) this.#open++;
-      return logIfIgnored(work().finally(() => {
-        if (--outer.nested > 0) this.#open--;
-        this.#notify();
-      }));
-    }
-    if (this.#failure) return never();
+    const caller = this.#caller();
+    if (caller?.transaction.isClosed) return logIfIgnored(Promise.reject(tryHasEnded()));
+    if (this.#failure && !caller) return never();
     this.#open++;
+    if (caller && caller.nested++ === 0 && caller.isRunning) this.#blocked++;
     const ended = work().finally(() => {
       this.#open--;
+      if (caller && --caller.nested === 0 && caller.isRunning) this.#blocked--;
       this.#notify();
     });
-    return logIfIgnored(ended.finally(() => this.#failure && never()));
+    // Inside an action it does settle, because that step has to end too.
+    return logIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
   }
 
-  /** Runs what ends the transaction, but not in the middle of an `updateOnce`. */
+  /** Runs what ends a transaction, but not in the middle of an `updateOnce`. */
   async inTurn<R>(work: () => Promise<R>): Promise<R> {
-    if (this.#update && this.#update === inside.getStore()?.update) {
+    if (this.#update && this.#update === enclosingTry(this.session)?.update) {
       // The change may catch this error, and must not be committed then.
       void this.session.abort();
       this.abort(new TypeError('updateOnce() is one transaction; move steps, waits, commit() and rollback() out of it'));
@@ -147,14 +184,18 @@ export class Attempt {
     return work();
   }
 
-  /** A retry would only repeat the action, so a result that cannot be stored ends the job. */
-  encode<R>(name: string, result: R, codec: Codec<R>): Stored {
+  /** Sends a request that commits, unless `cancel` has aborted by its turn. With `update` the caller has the turn already. */
+  #send<R>(request: () => Promise<R>, cancel?: AbortSignal, update?: Promise<void>): Promise<R> {
+    if (this.#update && !update) return this.inTurn(() => this.#send(request, cancel));
+    return cancel?.aborted ? Promise.reject(cancel.reason) : this.orAbort(request);
+  }
+
+  /** `version` is set for the result of a step. */
+  encode<R>(name: string, result: R, codec: Codec<R>, version?: number): Stored {
     try {
-      const stored = checked(codec).encode(result);
-      if (Buffer.byteLength(stored) <= MAX_RESULT_BYTES) return stored;
-      throw new RangeError(`it has ${Buffer.byteLength(stored)} bytes; at most ${MAX_RESULT_BYTES} are allowed`);
+      return encodeResult(name, result, codec, version);
     } catch (error) {
-      return this.abort(new GiveUp(`the result of "${name}" cannot be stored: ${error instanceof Error ? error.message : String(error)}`));
+      return this.abort(error);
     }
   }
 
@@ -162,25 +203,39 @@ export class Attempt {
     return this.orAbort(() => reading(() => codec.decode(stored)));
   }
 
-  /** Returns when a pending operation should ask again. Ends the attempt if all are pending. */
-  async #idle(isDue = () => false): Promise<void> {
-    const isIdle = () => this.#pending >= this.#open && !isDue() && !this.#failure;
-    this.#pending++;
+  decodeResult<R>(name: string, stored: Stored, how: Reading<R>): Promise<R> {
+    return this.decode(stored, { decode: () => decodeResult(name, stored, how, this.setup.version) });
+  }
+
+  /** Whether all branches wait. */
+  #isIdle(): boolean {
+    return !this.#failure && this.#pending.size + this.#blocked >= this.#open && ![...this.#pending.values()].some((canContinue) => canContinue());
+  }
+
+  /** Returns when a pending operation should ask again, or `cancel` has aborted. Ends the attempt if all are pending. */
+  async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean): Promise<void> {
+    const { session } = this;
+    // Asking would commit the handler's last changes, or half of a try's if the proxy has one transaction for all.
+    const mustWait = () => session.own.isLocked && (this.setup.hasTries ? this.#hasReturned && !caller : this.#hasReturned || this.#actions > 0);
+    const canContinue = () => !!this.#failure || !!cancel?.aborted || ((this.#due.has(name) || !!isDecided?.()) && !mustWait());
+    const ignoreCancel = cancel && whenAborted(cancel, () => this.#notify());
+    this.#pending.set(name, canContinue);
     this.#notify();
     try {
-      do {
-        await this.#until(() => isIdle() || (isDue() && !this.session.isInTransaction) || !!this.#failure, POLL_INTERVAL_MS);
-        // A branch whose step has just ended may begin another, or read the entity first.
-        do await nextTurn();
-        while (await this.session.awaitCalls());
-        if (this.#failure) throw ENDED;
-        // The handler's last changes belong to the job's end, and the next attempt makes them again.
-        if (isIdle() && this.#hasReturned) await this.orAbort(() => this.session.end('rollback'));
-        if (isIdle()) await this.orAbort(() => this.session.wait('/suspend'));
-        // Asking would commit the transaction of a running step.
-      } while ((this.#actions > 0 || this.#hasReturned) && this.session.isInTransaction);
+      // A branch whose step has just ended may begin another, or read the entity first.
+      for (await nextTurn(); !canContinue(); await nextTurn()) {
+        if (!this.#isIdle()) {
+          void this.#due.watch();
+          await this.#until(() => canContinue() || this.#isIdle());
+        } else if (!(await session.awaitCalls()) && this.#isIdle()) {
+          // The handler's last changes belong to the job's end, and the next attempt makes them again.
+          await this.orAbort(() => Promise.all([this.#hasReturned && session.end('rollback', session.own), session.wait(session.own, '/suspend')]));
+        }
+      }
+      if (this.#failure) throw ENDED;
     } finally {
-      this.#pending--;
+      this.#pending.delete(name);
+      ignoreCancel?.();
     }
   }
 
@@ -190,34 +245,21 @@ export class Attempt {
   }
 
   /** The stored result of a step, if that takes no request. */
-  replayed<R>(name: string, codec: Codec<R>): Promise<R> | undefined {
+  replayed<R>(name: string, how: Reading<R>): Promise<R> | undefined {
     const stored = this.#replay.result(name);
     if (!stored || !this.#canReplay()) return undefined;
     this.#replay.noteEnded('steps', name);
     try {
-      return Promise.resolve(codec.decode(bodyOf(stored)));
+      return Promise.resolve(decodeResult(name, bodyOf(stored), how, this.setup.version));
     } catch {
       // This ends the attempt.
-      return this.track(() => this.decode(bodyOf(stored), codec));
+      return this.track(() => this.decodeResult(name, bodyOf(stored), how));
     }
   }
 
-  updateOnce<R>(plan: StepPlan<R>): Promise<R> {
-    return this.inTurn(async () => {
-      if (this.#failure) throw ENDED;
-      let release = () => {};
-      this.#update = new Promise((resolve) => (release = resolve));
-      try {
-        return await this.step(plan, this.#update);
-      } finally {
-        this.#update = undefined;
-        release();
-      }
-    });
-  }
-
-  async step<R>(plan: StepPlan<R>, update?: Promise<void>): Promise<R> {
+  async step<R>(plan: StepPlan<R>): Promise<R> {
     if (plan.policy) this.requireWorkflows();
+    if (plan.retry) this.requireTries('the option retry');
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
     const misuse = this.#replay.misuse('steps', plan.name);
     if (misuse) this.abort(misuse);
@@ -226,105 +268,181 @@ export class Attempt {
       // Another branch may have been using the proxy when this step was called.
       const stored = this.#replay.result(plan.name);
       while (stored && (await this.session.awaitCalls()));
-      const result = await (stored && this.#canReplay() ? this.decode(bodyOf(stored), plan.codec) : this.#retry(plan, update));
+      const result = await (stored && this.#canReplay() ? this.decodeResult(plan.name, bodyOf(stored), plan) : this.#runTries(plan));
       this.#replay.noteEnded('steps', plan.name);
       return result;
-    } catch (error) {
-      this.#raised.set(plan.name, error);
-      throw error;
     } finally {
       this.#steps.delete(plan.name);
     }
   }
 
-  async #retry<R>({ name, action, codec, policy, lost }: StepPlan<R>, update?: Promise<void>): Promise<R> {
-    const send = (method: Method, rest: string, body?: Stored) => {
-      const commit = () => this.session.step(method, this.path('steps', name) + rest, body);
-      return this.orAbort(() => (update ? commit() : this.inTurn(commit)));
-    };
-    for (;;) {
-      const begun = await send('POST', this.hasWorkflows ? '?errors=true' : '');
-      if (begun.status === STORED) return this.decode(bodyOf(begun), codec);
-      if (begun.status === FAILED) throw await this.#inOrder(await this.decode(bodyOf(begun), { decode: (stored) => loadError(String(stored)) }));
-      if (begun.status === PENDING) {
-        await this.#idle();
-        continue;
-      }
-      let result: R;
-      let stored: Stored;
-      try {
-        lost?.throwIfAborted();
-        result = await this.#act(action, String(bodyOf(begun)), update);
-        lost?.throwIfAborted();
-        stored = this.encode(name, result, codec);
-      } catch (error) {
-        lost?.throwIfAborted();
-        // A failed use of the entity is no error of the action, and the rollback would hide it.
-        await this.orAbort(() => this.session.checkCalls());
-        if (update) await this.orAbort(() => this.session.end('rollback'));
-        // The job must not take a cancellation for a failure of the outside service.
-        if (error === ENDED || this.session.controller.signal.aborted || isExcused(error)) this.abort(error);
-        if (!this.hasWorkflows) throw error;
-        this.#replay.stop();
-        const parameters = policy && reasonToGiveUp(error) === undefined ? `?${policy}` : '';
-        const at = performance.timeOrigin + performance.now();
-        const body = await this.orAbort(() => (error === NOT_YET ? '' : storeError(error, at)));
-        const { status } = await (parameters ? send('PUT', `/error${parameters}`, body) : this.orAbort(() => this.session.report(`/steps/${name}/error`, body)));
-        if (status === PENDING) continue;
-        throw await this.#inOrder({ error, at });
-      }
-      await send('PUT', '', stored);
-      return result;
+  async #runTries<R>(plan: StepPlan<R>): Promise<R> {
+    const caller = this.#caller();
+    const cancel = plan.lost ?? caller?.cancelled;
+    for (let isFirst = true; ; isFirst = false) {
+      if (!isFirst && this.#failure && !caller) throw ENDED;
+      const runTry = (update?: Promise<void>) => this.#runTry(plan, { caller, cancel, update, isFirst });
+      const outcome = await (plan.isUpdate ? this.#holdingTurn(runTry) : runTry());
+      if (outcome === 'pending') await this.#idle(plan.name, caller, cancel);
+      else if (outcome === 'retried') continue;
+      else if ('result' in outcome) return outcome.result;
+      else throw await this.#raise(plan.name, outcome);
     }
   }
 
+  #holdingTurn<R>(work: (update: Promise<void>) => Promise<R>): Promise<R> {
+    return this.inTurn(async () => {
+      if (this.#failure) throw ENDED;
+      let release = () => {};
+      this.#update = new Promise((resolve) => (release = resolve));
+      try {
+        return await work(this.#update);
+      } finally {
+        this.#update = undefined;
+        release();
+      }
+    });
+  }
+
+  /** Asks the proxy for a step's outcome, and runs its action if it has none. */
+  async #runTry<R>(plan: StepPlan<R>, { caller, cancel, update, isFirst }: Call): Promise<{ result: R } | Raised | 'pending' | 'retried'> {
+    const { session, setup } = this;
+    const { name } = plan;
+    const query = setup.hasTries ? '?errors=true&tries=true' : setup.hasWorkflows ? '?errors=true' : '';
+    const begin = () => session[isFirst ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
+    this.#due.forget(name);
+    const begun = await this.#send(begin, cancel, update);
+    if (begun.status === PENDING) return 'pending';
+    if (begun.status === STORED) return { result: await this.decodeResult(name, bodyOf(begun), plan) };
+    if (begun.status === FAILED) return this.decode(bodyOf(begun), { decode: (stored) => ({ ...loadError(stored, setup.isStrict), isReplayed: true }) });
+    const current = new Try(session, String(bodyOf(begun)), caller, update);
+    try {
+      const result = await this.#act(current, plan, cancel);
+      cancel?.throwIfAborted();
+      const stored = this.encode(name, result, plan.codec, setup.version);
+      current.hasResult = true;
+      const finish = () => session.finishTry(current.transaction, `/steps/${name}`, stored, !this.#failure && !this.#hasReturned);
+      const reply = await this.#send(finish, cancel, update);
+      if (reply.status !== CONFLICT) return { result };
+      throw new StepConflict(`the step "${name}" cannot store its changes: ${String(bodyOf(reply)).trim()}`);
+    } catch (error) {
+      current.hasResult = false;
+      current.transaction.isClosed = true;
+      return await this.#report(current, plan, error, cancel).finally(() => this.#discard(current));
+    }
+  }
+
+  async #act<R>(current: Try, plan: StepPlan<R>, cancel: AbortSignal | undefined): Promise<R> {
+    const { session } = this;
+    cancel?.throwIfAborted();
+    this.#actions++;
+    try {
+      // A loser must release the lock at once, even if it ignores its signal.
+      const result = await (cancel || plan.timeout !== undefined
+        ? current.runLimited(plan, cancel ?? session.controller.signal, () => void this.#discard(current))
+        : current.run(plan.action));
+      const updates = session.updatesOf(current.transaction);
+      if (updates) await updates;
+      return result;
+    } finally {
+      this.#actions--;
+      if (current.nested > 0) this.#blocked--;
+      current.isRunning = false;
+      this.#notify();
+    }
+  }
+
+  /** If the rollback fails, so does the attempt's next request. The changes are not committed in either case. */
+  async #discard(ended: Try): Promise<void> {
+    while (this.#update && this.#update !== ended.update) await this.#update;
+    await this.session.discardTry(ended.transaction).catch(() => {});
+  }
+
+  /** Reports the error of a try. Returns what the job is to get. */
+  async #report<R>(failed: Try, plan: StepPlan<R>, error: unknown, cancel: AbortSignal | undefined): Promise<Raised | 'retried'> {
+    const { session, setup } = this;
+    const at = performance.timeOrigin + performance.now();
+    cancel?.throwIfAborted();
+    // A failed use of the entity is no error of the action, and the rollback would hide it.
+    await this.orAbort(() => session.checkCalls(failed.transaction));
+    // The job must not take a cancellation for a failure of the outside service.
+    if (error === ENDED || session.controller.isAborted || isExcused(error)) this.abort(error);
+    // Nothing of an update may stay, even in a transaction that it shares with other changes.
+    if (failed.update && failed.transaction.isShared) await this.orAbort(() => session.end('rollback', session.own));
+    if (!setup.hasWorkflows) return { error, at };
+    this.#replay.stop();
+    const [parameters, body] = await this.orAbort(() => [
+      reasonToGiveUp(error) === undefined ? retryParameters(plan, error, failed.number) : '',
+      error === NOT_YET ? '' : storeError({ error, at }, setup.isStrict),
+    ] as const);
+    const path = `/steps/${plan.name}/error${parameters && `?${parameters}`}`;
+    const { status } = await this.#send(() => session.failTry(failed.transaction, path, body, parameters !== ''), cancel, failed.update);
+    if (status === PENDING) return 'retried';
+    return setup.isStrict ? this.orAbort(() => ({ ...loadError(body, true, error), original: error })) : { error, at };
+  }
+
   /** Holds an error back until other branches have got their stored results, and their earlier errors. */
-  async #inOrder(failure: { error: unknown; at: number }): Promise<unknown> {
+  async #raise(step: string, failure: Raised): Promise<unknown> {
     this.#throwing.add(failure);
     do await nextTurn();
     while ((await this.session.awaitCalls()) || [...this.#throwing].some(({ at }) => at < failure.at));
     // Only after this error has reached its handler.
     setImmediate(() => this.#throwing.delete(failure));
+    this.#raised.delete(step);
+    this.#raised.set(step, failure);
     return failure.error;
   }
 
-  /** Discards the open changes. If they may be those of a running step, that step must not store its result either. */
-  async #discard(): Promise<void> {
-    if (!this.session.hasChanges) return;
-    if (this.#actions === 0) return this.session.end('rollback');
-    await this.session.abort();
-  }
-
-  async #act<R>(action: (id: string) => R | Promise<R>, id: string, update?: Promise<void>): Promise<R> {
-    this.#actions++;
-    try {
-      return await inside.run({ attempt: this, id, update, nested: 0 }, action, id);
-    } finally {
-      this.#actions--;
-      this.#notify();
-    }
-  }
-
   /** `start` is called if the wait is pending. Its result says when to ask again at once. */
-  wait(resource: string, name: string, time: () => string | undefined, body?: string, start?: () => () => boolean): Promise<Reply> {
-    return this.orAbort(async () => {
+  async wait(resource: string, name: string, time: () => string | undefined, body?: string, start?: () => () => boolean): Promise<Reply> {
+    const { session } = this;
+    const caller = this.#caller();
+    const cancel = caller?.cancelled;
+    const path = this.#beginWait(resource, name, time);
+    let reply = (this.#canReplay() && this.#replay.wait(resource, name)) || undefined;
+    try {
+      this.#due.forget(WAIT);
+      reply ??= await this.#send(() => session.wait(this.#transactionOf(caller), path, body), cancel);
+      for (let isDecided; reply.status === PENDING; ) {
+        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()));
+        this.#due.forget(WAIT);
+        reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);
+      }
+    } catch (error) {
+      if (error !== ENDED && reply) this.#send(() => session.abandonWait()).catch(() => {});
+      throw error;
+    } finally {
+      this.#wait = undefined;
+    }
+    this.#replay.noteEnded(resource, name);
+    return reply;
+  }
+
+  /** Makes this the attempt's one wait, and returns its path. */
+  #beginWait(resource: string, name: string, time: () => string | undefined): string {
+    const { hasReplay, hasWorkflows } = this.setup;
+    try {
       if (this.#wait !== undefined) {
         throw excuse(new TypeError(`the job waits for "${this.#wait}" and "${name}" at once; use job.race() for the first of them, or wait for one after the other`));
       }
       const misuse = this.#replay.misuse(resource, name);
       if (misuse) throw misuse;
       this.#wait = name;
-      const replayed = this.#canReplay() ? this.#replay.wait(resource, name) : undefined;
-      const parameters = [time(), this.hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, this.hasWorkflows && 'poll=true'].filter(Boolean).join('&');
-      const path = this.path(resource, name) + (parameters && `?${parameters}`);
-      for (let isDue; ; await this.#idle((isDue ??= start?.()))) {
-        const reply = replayed ?? (await this.inTurn(() => this.session.wait(path, body)));
-        if (reply.status === PENDING) continue;
-        this.#wait = undefined;
-        this.#replay.noteEnded(resource, name);
-        return reply;
-      }
-    });
+      const parameters = [time(), hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, hasWorkflows && 'poll=true'].filter(Boolean).join('&');
+      return this.path(resource, name) + (parameters && `?${parameters}`);
+    } catch (error) {
+      return this.abort(error);
+    }
+  }
+
+  /** Declines a job that a newer program has begun, and announces the version of one that begins now. */
+  async #agreeOnVersion(): Promise<void> {
+    const { begunVersion, version, hasTries } = this.setup;
+    if (begunVersion !== undefined && begunVersion > version) {
+      throw excuse(new FunkError(501, `the job has begun under a newer version (${begunVersion}; this program has ${version}); finish the rollout`));
+    }
+    if (version > 1 && !hasTries) throw excuse(new FunkError(501, 'a job with a version needs funk proxy 0.1.4 or later on all nodes'));
+    if (version > 1 && begunVersion === undefined) await request('PUT', `${this.session.url}/version`, { body: String(version) });
   }
 
   /** Returns when the handler and all steps have ended, or the job waits. `id` names the job within this process. */
@@ -332,14 +450,14 @@ export class Attempt {
     const { session } = this;
     const { signal } = session.controller;
     await stopped.get(id);
-    if (this.hasReplay && !signal.aborted) await this.#replay.load(session.url);
+    await this.#agreeOnVersion();
+    if (this.setup.hasReplay && !signal.aborted) await this.#replay.load(session.url);
     signal.throwIfAborted();
     signal.addEventListener('abort', () => {
       this.#failure ??= { error: signal.reason };
       this.#notify();
       if (this.#actions > 0 && !session.isSuspended) stopped.set(id, this.#until(() => this.#actions === 0, MAX_OVERLAP_WAIT_MS).then(() => void stopped.delete(id)));
     });
-    session.onSuspend = () => this.#notify();
     this.orAbort(handler).then(() => {
       this.#hasReturned = true;
       this.#notify();
@@ -350,23 +468,45 @@ export class Attempt {
     while (!hasEnded());
     if (session.isSuspended || !this.#failure) return;
     const { error } = this.#failure;
-    if (signal.aborted) throw error;
-    await this.inTurn(() => this.#discard()).catch(() => {});
-    await this.#until(() => this.#open === 0 || session.isSuspended || signal.aborted);
-    const reason = mayGiveUp ? reasonToGiveUp(error) : undefined;
-    const unhandled = [...this.#raised].filter(([, own]) => this.hasWorkflows && causes(error).has(own));
-    // As bytes, because the cut may split a surrogate pair.
-    const reports = reason === undefined ? unhandled.map(([name]) => operation('DELETE', `/steps/${name}/error`)) : [operation('POST', '/fail', Buffer.from(reason.slice(0, MAX_REASON_CHARACTERS)))];
-    if (reports.length > 0 && !signal.aborted && !session.isSuspended) {
-      await session.abort();
-      // The rollback clears an error, which would fail the next operation.
-      await run(requireV2(session.url, 'jobs that give up'), [operation('POST', '/rollback'), ...reports]);
-    }
+    if (!signal.aborted) await this.#fail(error, mayGiveUp);
     throw error;
+  }
+
+  /** Lets the running steps end, and tells the proxy which of their errors have ended the attempt. */
+  async #fail(error: unknown, mayGiveUp: boolean): Promise<void> {
+    const { session, setup } = this;
+    const { signal } = session.controller;
+    await this.inTurn(async () => {
+      if (!session.own.hasChanges) return;
+      // In a shared transaction they may be those of a running step, which must not store its result either.
+      await (setup.hasTries || this.#actions === 0 ? session.end('rollback', session.own) : session.abort());
+    }).catch(() => {});
+    await this.#until(() => this.#open === 0 || session.isSuspended || signal.aborted);
+    const unhandled = causes(error);
+    const steps: string[] = [];
+    for (const [name, raised] of setup.hasWorkflows ? [...this.#raised].reverse() : []) {
+      if (!unhandled.has(raised.error)) continue;
+      steps.push(name);
+      // The original may wrap the error of a step inside this one, or a `GiveUp` that was too large to store.
+      if (raised.original) causes(raised.original).forEach((cause) => unhandled.add(cause));
+      if (raised.isReplayed && !setup.isStrict) {
+        console.warn(`the stored copy of an error of the step "${name}" has ended an attempt, although an earlier one may have handled the original; set strictJobs, and classify errors inside the step`);
+      }
+    }
+    const reason = mayGiveUp ? [...unhandled].map(reasonToGiveUp).find(Boolean) : undefined;
+    // A job that has given up may be resumed, and must then run these steps again.
+    const reports = reason === undefined || setup.hasTries ? steps.map((name) => operation('DELETE', `/steps/${name}/error`)) : [];
+    // As bytes, because the cut may split a surrogate pair.
+    if (reason !== undefined) reports.push(operation('POST', '/fail', Buffer.from(reason.slice(0, MAX_REASON_CHARACTERS))));
+    if (reports.length === 0 || signal.aborted || session.isSuspended) return;
+    await session.abort();
+    // The rollback clears an error, which would fail the next operation.
+    await run(requireV2(session.url, 'jobs that give up'), [operation('POST', '/rollback'), ...reports]);
   }
 
   /** After the response: stops what the attempt has left running. */
   cutOff(): void {
+    this.#due.stop();
     if (this.#open > 0) this.session.controller.abort(new DOMException('this attempt of the job has ended', 'AbortError'));
   }
 }

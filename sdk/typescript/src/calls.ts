@@ -2,13 +2,13 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { currentStep } from './attempt.js';
 import { json } from './codecs.js';
 import { FunkError, PlatformError } from './error.js';
 import { JobFailed } from './failures.js';
 import { decodeReply, encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body, type Stored } from './protocol.js';
 import type { Session } from './session.js';
+import { enclosingTry, tryHasEnded } from './tries.js';
 
 const RETRY_TIMEOUT_MS = 20_000;
 const FIRST_BACKOFF_MS = 50;
@@ -73,8 +73,10 @@ export async function call<Reply>(session: Session | undefined, kind: string, ke
  * Returns `undefined` if the handler has ended normally before the call could begin.
  */
 async function callWithDerivedKey<R>(session: Session, post: (url: string, headers: Record<string, string>) => Promise<R>): Promise<R | undefined> {
-  const step = currentStep(session);
-  const headers = { 'funk-derive': 'true', ...(step && { 'funk-step': step }) };
+  const step = enclosingTry(session);
+  // The next try may be running, and derives the same keys.
+  if (step?.transaction.isClosed && !step.hasResult) throw tryHasEnded();
+  const headers = { 'funk-derive': 'true', ...(step && { 'funk-step': step.id }) };
   const hasEnded = () => session.isClosed && !session.isCutOff;
   if (hasEnded()) return undefined;
   let attempts = 0;

@@ -81,9 +81,10 @@ class Connection {
   }
 }
 
-/** `path` must be visible ASCII. */
-export function post(port: string, path: string, body: string): Promise<Response> {
+/** `path` and `step` must be visible ASCII. */
+export function post(port: string, path: string, body: string, step?: string): Promise<Response> {
   const at = idle.map((connection) => connection.port).lastIndexOf(port);
   const [connection = new Connection(port)] = at < 0 ? [] : idle.splice(at, 1);
-  return connection.send(`POST ${path} HTTP/1.1\r\nhost: 127.0.0.1:${port}\r\ncontent-length: ${Buffer.byteLength(body)}${HEAD_END}${body}`);
+  const tag = step ? `funk-step: ${step}\r\n` : '';
+  return connection.send(`POST ${path} HTTP/1.1\r\nhost: 127.0.0.1:${port}\r\n${tag}content-length: ${Buffer.byteLength(body)}${HEAD_END}${body}`);
 }

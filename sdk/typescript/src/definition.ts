@@ -25,6 +25,13 @@ export interface KindOptions<T> extends Versioning<T> {
   state?: 'url' | 'inline' | 'pipelined';
   /** Routes that no framework lists, as for WebSockets and Next.js. They have the syntax of `--route` without `kind=`, such as `/rooms/{key}`. */
   routes?: readonly string[];
+  /**
+   * Makes its jobs behave alike in every attempt. Set it in new programs.
+   *
+   * A job then always gets the stored copy of a step's error, and reading a property that the copy lacks throws. What an action leaves running
+   * cannot use the entity. A signal that no job reads and no `onUnread` gets raises a condition, and fails a test.
+   */
+  strictJobs?: boolean;
 }
 
 /** The terms of a value. `undefined` stands for none. */
@@ -46,7 +53,11 @@ export class Definition<T> {
   readonly codec: Codec<T>;
   /** Next.js loads the route that attaches a kind only when the proxy first posts to it. */
   isAttached = process.env.NEXT_RUNTIME !== undefined;
+  readonly hasStrictJobs: boolean;
   onJobFailed: Handler | undefined;
+  onUnread: Handler | undefined;
+  /** By the name under which each job is registered. */
+  readonly jobVersions = new Map<string, number>();
   readonly indexes = new Map<string, { version: number; derive: Derive<T, Term> }>();
   readonly readers = new Map<string, Reader>();
   readonly #handlers = new Map<string, Handler>();
@@ -66,6 +77,7 @@ export class Definition<T> {
     }
     this.#convertKey = key;
     this.state = state;
+    this.hasStrictJobs = options.strictJobs ?? false;
     this.routes = routes.map((route) => routeTo(this, route));
     Definition.isUsed = true;
   }
@@ -131,6 +143,10 @@ export class Definition<T> {
   findHandler(work: Work, name: string): Handler | undefined {
     const general = work === 'timer' || work === 'job' ? name.split(':')[0] : name;
     return this.#handlers.get(`${work} ${name}`) ?? this.#handlers.get(`${work} ${general}`);
+  }
+
+  jobVersion(name: string): number {
+    return this.jobVersions.get(name) ?? this.jobVersions.get(name.split(':')[0] ?? '') ?? 1;
   }
 
   handler(work: Work, name: string): Handler {

@@ -29,6 +29,16 @@ export interface RetryPolicy {
   maxBackoff?: number | undefined;
 }
 
+/** A signal or an event that was accepted, but that its job has not read. */
+export interface UnreadSignal<S = unknown> {
+  /** The name of the job, with its suffix. */
+  readonly job: string;
+  /** The name of the signal or the event. */
+  readonly name: string;
+  /** What was sent. It is decoded when it is read. */
+  readonly value: S;
+}
+
 export function time(when: When): string {
   const [name, seconds] = typeof when !== 'object' ? [] : 'at' in when ? ['at', when.at.getTime() / 1000] : ['after', when.after];
   if (!Number.isFinite(seconds)) throw new TypeError('give the time as { after: SECONDS } or { at: DATE }');
@@ -262,7 +272,11 @@ export class Entity<T = unknown> {
     this.#session.write('DELETE', '/expiry');
   }
 
-  /** Starts a job, or starts it anew. Store its input in the same transaction. A job that starts itself anew keeps its unread signals. */
+  /**
+   * Starts a job, or starts it anew. Store its input in the same transaction.
+   *
+   * A job that starts itself anew keeps its unread signals. One that compensates for its failure finishes that first.
+   */
   startJob(name: string, policy?: RetryPolicy): void {
     this.#startJob(name, retries(policy));
   }
@@ -282,17 +296,28 @@ export class Entity<T = unknown> {
    * Sends a job a signal with this transaction, for its `waitFor(name)`. One that comes before the wait is kept.
    *
    * Returns `false`, and sends nothing, if the wait has timed out or has a signal already, or if the job has ended or failed for good.
+   * `true` does not promise that the job reads it: see {@link Kind.onUnread}.
    */
   signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
     requireV2(this.#session.url, 'signals');
-    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}`, checked(codec).encode(value));
+    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
     return logIfIgnored(sent.then(({ status }) => status === 204));
   }
 
   /** Sends a job one of the values that it takes in order, with `nextEvent(name)`. Returns `false` if it has ended or failed for good. */
   sendEvent<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
-    const sent = this.#session.writeNow('POST', `/jobs/${checkName(job)}/events/${checkNewName(name)}`, checked(codec).encode(value));
+    const sent = this.#session.writeNow('POST', `/jobs/${checkName(job)}/events/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
     return logIfIgnored(sent.then(({ status }) => status === 204));
+  }
+
+  /** The query that tells the proxy what to do with a signal that its job does not read. */
+  #ifUnread(): string {
+    const definition = this.#definition;
+    if (!definition?.onUnread && !definition?.hasStrictJobs) return '';
+    this.#session.requireTries?.('a signal of a kind with strictJobs or onUnread()');
+    if (!definition.onUnread) return '?unread=report';
+    this.#requireAttached(definition);
+    return '?unread=hand_back';
   }
 
   /**
@@ -309,6 +334,17 @@ export class Entity<T = unknown> {
   /** Cancels a job, and has `onJobFailed` compensate for it. Nothing happens if it has ended or failed already. */
   abortJob(name: string, reason: string): void {
     this.#session.write('POST', `/jobs/${checkName(name)}/abort`, Buffer.from(reason?.trim() || 'it was aborted'));
+  }
+
+  /**
+   * Continues a job that has failed for good and was kept. It repeats no stored step, and its steps keep their ids.
+   *
+   * Returns `false` if there is no such job.
+   */
+  resumeJob(name: string): Promise<boolean> {
+    this.#requireHandler(this.#definition, 'job', checkName(name));
+    this.#session.requireTries?.('resumeJob()');
+    return logIfIgnored(this.#session.writeNow('POST', `/jobs/${name}/resume`, '').then(({ status }) => status === 204));
   }
 
   /** Whether a job has been started and has not ended. */

@@ -8,23 +8,41 @@ import { excuse } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
-import { bodyOf, type Body } from './protocol.js';
+import { bodyOf, type Body, type Stored } from './protocol.js';
+import { resultJson, type Reading } from './results.js';
 import type { Session } from './session.js';
+import { enclosingTry, whenAborted, type StepPlan } from './tries.js';
 
 /** How a job asks for the end of another: for a second each time, at growing intervals. */
 const POLL_SECONDS = 1;
 const POLL_POLICY = { maxBackoff: 30 };
 
-/** JSON, but an action may also return nothing. */
-const resultJson: Codec<unknown> = {
-  encode: (value) => (value === undefined ? '' : json.encode(value)),
-  decode: (stored) => (stored.length === 0 ? undefined : json.decode(stored)),
-};
+/** The options of a job's handler. */
+export interface JobOptions {
+  /** The version of its code: 1 by default. Raise it when a step's result changes its type, or when only new jobs are to take a new path. */
+  version?: number;
+}
 
-/** The codec and the retries of a step. With a field of the policy, the step is retried by itself. */
-export interface StepOptions<R> extends RetryPolicy {
+/** How the result of a step is stored and read. */
+export interface ResultOptions<R> {
   /** The codec of the result: JSON by default. */
   codec?: Codec<R>;
+  /** Converts a result that an older version of the job has stored. Without it, such a result is read as it is. */
+  migrate?(version: number, old: never): R;
+}
+
+/** The result and the tries of a step. With `retry` or a field of the policy, the step is retried by itself. */
+export interface StepOptions<R> extends RetryPolicy, ResultOptions<R> {
+  /** After so many seconds a try fails with `StepTimeout`. Its signal then aborts, it can no longer use the entity, and nothing waits for it. */
+  timeout?: number | undefined;
+  /** Gets the original error of each try. Returns `false` to stop, `true` for the usual backoff, or a delay in seconds. `attempts` still applies. */
+  retry?: ((error: unknown, tryNumber: number) => boolean | number) | undefined;
+}
+
+/** A step of a race, with its options. Its codec is that of the race by default. */
+export interface RaceStep<V> extends StepOptions<V> {
+  /** Gets the step's id, and a signal that aborts when it has lost or timed out. */
+  action: (id: string, signal: AbortSignal) => V | Promise<V>;
 }
 
 /** What competes in `Job.race`. */
@@ -33,12 +51,25 @@ export interface Race<V> {
   signals?: readonly string[];
   /** The names of events. */
   events?: readonly string[];
-  /** Each action gets its id, and a signal that aborts when it has lost. */
-  steps?: Record<string, (id: string, signal: AbortSignal) => V | Promise<V>>;
+  /** Actions, alone or with options. Each gets its id, and a signal that aborts when it has lost. The changes of a loser are discarded. */
+  steps?: Record<string, RaceStep<V>['action'] | RaceStep<V>>;
   /** When the race ends without a winner. */
   timeout?: When;
   /** The codec of the winner's value: JSON by default. */
   codec?: Codec<V>;
+}
+
+/** Takes a codec or options. */
+function readingOf<R>(options: Codec<R> | ResultOptions<R>): Reading<R> {
+  return 'encode' in options ? { codec: options } : { codec: options.codec ?? (resultJson as Codec<R>), migrate: options.migrate };
+}
+
+function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOptions<R>, defaultCodec = resultJson as Codec<R>): StepPlan<R> {
+  const { codec = defaultCodec, migrate, timeout, retry, attempts, backoff, maxBackoff, ...others } = options;
+  for (const other of Object.keys(others)) throw new TypeError(`a step has no ${other}; use attempts, backoff, maxBackoff, timeout, retry, migrate and codec`);
+  if (timeout !== undefined && !(typeof timeout === 'number' && timeout > 0)) throw new TypeError(`the timeout of the step "${name}" must be a number of seconds above 0`);
+  if (retry !== undefined && typeof retry !== 'function') throw new TypeError(`the option retry of the step "${name}" must be a function of the error and the try's number`);
+  return { name, action, codec, migrate, timeout, retry, policy: retries({ attempts, backoff, maxBackoff }) };
 }
 
 /**
@@ -60,41 +91,70 @@ export class Job<T = unknown> extends Entity<T> {
     this.#attempt = attempt;
   }
 
+  /** The version under which the job began. That of its handler may be higher by now. */
+  get version(): number {
+    return this.#attempt.setup.begunVersion ?? this.#attempt.setup.version;
+  }
+
+  /** Inside an action: the number of its try, from 1. Each error raises it, and it never falls. A crash or a move repeats a try under the same number. */
+  get tryNumber(): number {
+    const current = enclosingTry(this.#session);
+    if (!current) throw new TypeError('only the action of a step has a tryNumber; outside one, use attempt');
+    this.#attempt.requireTries('tryNumber');
+    return current.number;
+  }
+
+  /** A step whose tries have a `timeout`. Its action also gets a signal, which aborts when the try times out or the attempt ends. */
+  step<R>(name: string, action: (id: string, signal: AbortSignal) => R | Promise<R>, options: StepOptions<NoInfer<R>> & { timeout: number }): Promise<R>;
   /**
    * Runs `action` and stores its result, unless an earlier attempt has stored one. Then it returns that.
    *
    * An action that fails or is cut off runs again, with the same `id`. Pass that to the outside service as an idempotency key.
    * If the job catches its error and continues, later attempts get that error, and do not run the action.
    *
-   * The result is JSON or nothing, unless `options` has another codec. With `attempts`, `backoff` or `maxBackoff` the step is retried by itself.
+   * Each try is a transaction: its changes of the entity are committed with its result, and are discarded on any other outcome.
+   * The result is JSON or nothing, unless `options` has another codec.
    */
-  step<R>(name: string, action: (id: string) => R | Promise<R>, options: Codec<NoInfer<R>> | StepOptions<NoInfer<R>> = {}): Promise<R> {
-    const replayed = this.#attempt.replayed(name, 'encode' in options ? options : (options.codec ?? (resultJson as Codec<R>)));
+  step<R>(name: string, action: (id: string) => R | Promise<R>, options?: Codec<NoInfer<R>> | StepOptions<NoInfer<R>>): Promise<R>;
+  step<R>(name: string, action: StepPlan<R>['action'], options: Codec<R> | StepOptions<R> = {}): Promise<R> {
+    const replayed = this.#attempt.replayed(name, readingOf(options));
     if (replayed) return replayed;
-    const { codec = resultJson as Codec<R>, ...rest } = 'encode' in options ? { codec: options } : options;
-    const policy = retries(rest);
-    return this.#attempt.track(() => this.#attempt.step({ name, action, codec, policy }));
+    const plan = planOf(name, action, 'encode' in options ? { codec: options } : options);
+    return this.#attempt.track(() => this.#attempt.step(plan));
   }
 
   /**
    * A step that changes the entity. Its result is committed with its changes, so they take effect exactly once. If it throws, they are discarded.
    *
-   * `change` cannot contain a step, a wait or `commit`.
+   * Parallel updates take turns, so they do not conflict. `change` cannot contain a step, a wait or `commit`.
    */
-  updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, codec = resultJson as Codec<NoInfer<R>>): Promise<R> {
-    return this.#attempt.replayed(name, codec) ?? this.#attempt.track(() => this.#attempt.updateOnce({ name, action: () => change(this), codec }));
+  updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, options: Codec<NoInfer<R>> | ResultOptions<NoInfer<R>> = {}): Promise<R> {
+    const how = readingOf(options);
+    return this.#attempt.replayed(name, how) ?? this.#attempt.track(() => this.#attempt.step({ ...how, name, action: () => change(this), isUpdate: true }));
   }
 
   /** The stored result of a step, or `undefined`. It runs nothing, and locks the key like any read. */
-  result<R>(name: string, codec = resultJson as Codec<R>): Promise<R | undefined> {
-    return this.#attempt.track(() => this.#read(name, '', codec));
+  result<R>(name: string, options: Codec<R> | ResultOptions<R> = {}): Promise<R | undefined> {
+    return this.#attempt.track(async () => {
+      const stored = await this.#read(name, '');
+      return stored === null ? undefined : this.#attempt.decodeResult(name, stored, readingOf(options));
+    });
+  }
+
+  /** In the handler of a failure: keeps the job's steps once the handler has ended, so that `resumeJob` or `funk state retry` can continue it. */
+  async keepSteps(): Promise<void> {
+    if (this.jobFailure === undefined) throw new TypeError('only the handler of a failure can keep the steps; call keepSteps() in onJobFailed()');
+    return this.#attempt.track(async () => {
+      this.#attempt.requireTries('keepSteps()');
+      this.#session.write('PUT', '/keep');
+    });
   }
 
   /** The id of a step whose action may have run, with or without a result. `undefined` if it has never begun. Compensate by this id. */
   begun(name: string): Promise<string | undefined> {
     return this.#attempt.track(async () => {
       this.#attempt.requireWorkflows();
-      return this.#read(name, '/id', { decode: String });
+      return (await this.#read(name, '/id'))?.toString();
     });
   }
 
@@ -122,37 +182,42 @@ export class Job<T = unknown> extends Entity<T> {
    * The first of these signals, events and steps, or `undefined` after the timeout. Later attempts get the same.
    *
    * A step that fails first makes it reject. Signals and events that lose stay for a later wait.
+   * The job cannot end or wait while the action of a loser runs, so pass its signal to slow work.
    */
   race<V = unknown>(name: string, race: Race<V>): Promise<{ name: string; value: V } | undefined> {
     const { signals = [], events = [], steps = {}, timeout, codec = resultJson as Codec<V>, ...others } = race;
     for (const other of Object.keys(others)) throw new TypeError(`a race has no ${other}; use signals, events, steps and timeout`);
     const attempt = this.#attempt;
-    const actions = new Map(Object.entries(steps));
+    const plans = new Map(Object.entries(steps).map(([step, given]) => {
+      const { action, ...options } = typeof given === 'function' ? { action: given } : given;
+      return [step, planOf(step, action, options, codec)];
+    }));
     const sources = [...signals.map((signal) => ({ signal })), ...events.map((event) => ({ event })), ...Object.keys(steps).map((step) => ({ step }))];
     const lost = new AbortController();
-    const stop = () => lost.abort(new DOMException('the race is over', 'AbortError'));
     const started = new Map<string, Promise<V>>();
     let hasEnded = false;
     function run(step: string): Promise<V> {
-      const action = actions.get(step) ?? attempt.abort(excuse(new TypeError(`the step "${step}" has won the race "${name}", which no longer has it`)));
-      const ended = started.get(step) ?? attempt.step({ name: step, action: (id) => action(id, lost.signal), codec, lost: lost.signal }).finally(() => (hasEnded = true));
+      const plan = plans.get(step) ?? attempt.abort(excuse(new TypeError(`the step "${step}" has won the race "${name}", which no longer has it`)));
+      const ended = started.get(step) ?? attempt.step({ ...plan, lost: lost.signal }).finally(() => (hasEnded = true));
       started.set(step, ended);
       return ended;
     }
     function start() {
-      for (const step of actions.keys()) attempt.track(() => run(step)).catch(() => {});
+      for (const step of plans.keys()) attempt.track(() => run(step)).catch(() => {});
       return () => hasEnded;
     }
     return attempt.track(async () => {
       attempt.requireWorkflows();
-      this.signal.addEventListener('abort', stop, { signal: lost.signal });
+      const { signal } = attempt;
+      const ignoreSignal = whenAborted(signal, () => lost.abort(signal.reason));
       try {
         const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), JSON.stringify(sources), start);
         if (reply.status !== 200) return undefined;
         const winner = json.decode<Body & { type: string; name: string }>(bodyOf(reply));
         return { name: winner.name, value: await (winner.type === 'step' ? run(winner.name) : attempt.decode(bodyOf(winner), codec)) };
       } finally {
-        stop();
+        ignoreSignal();
+        lost.abort(new DOMException('the race is over', 'AbortError'));
       }
     });
   }
@@ -192,9 +257,8 @@ export class Job<T = unknown> extends Entity<T> {
     return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
   }
 
-  async #read<R>(step: string, rest: string, codec: Pick<Codec<R>, 'decode'>): Promise<R | undefined> {
-    const stored = await this.#attempt.orAbort(() => this.#session.read(this.#attempt.path('steps', step) + rest));
-    return stored === null ? undefined : this.#attempt.decode(stored, codec);
+  #read(step: string, rest: string): Promise<Stored | null> {
+    return this.#attempt.orAbort(() => this.#session.read(this.#attempt.path('steps', step) + rest));
   }
 
   #wait<S>(resource: string, name: string, when: () => string | undefined, codec: Codec<S>): Promise<S | undefined> {

@@ -4,20 +4,21 @@ import type { ChangePage } from './changes.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { Definition, type Derive, type KindOptions } from './definition.js';
-import { repetition, type Entity, type Repeat } from './entity.js';
+import { repetition, type Entity, type Repeat, type UnreadSignal } from './entity.js';
 import { FunkError, isForClient } from './error.js';
 import { reading } from './failures.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
 import { logIfIgnored } from './ignored.js';
-import type { Job } from './job.js';
+import type { Job, JobOptions } from './job.js';
 import type { Key } from './keys.js';
 import type { Message, MessageType, Rejection } from './messages.js';
 import { transactionOf, type TransactionOptions } from './outside.js';
-import { address, checkName, checkNewName, query } from './protocol.js';
+import { address, bodyOf, checkName, checkNewName, query, type Body } from './protocol.js';
 import { Index } from './queries.js';
 import { markKeyed } from './routes.js';
 import { tail, type TailOptions } from './tail.js';
 import type { Term } from './terms.js';
+import { checkVersion } from './versions.js';
 
 /** Where a handler finds its key: the name of a parameter of its route, or a function. */
 export type KeyIn<Request> = string | ((request: Request) => Key | undefined);
@@ -191,15 +192,39 @@ export class Kind<T = unknown> {
   }
 
   /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work. */
-  job(name: string, handler: (job: Job<T>, suffix: string) => unknown): this {
+  job(name: string, handler: (job: Job<T>, suffix: string) => unknown, { version = 1 }: JobOptions = {}): this {
+    checkVersion(`the job ${name}`, version);
     this.definition.register('job', checkName(name), handler);
+    this.definition.jobVersions.set(name, version);
     return this;
   }
 
-  /** Continues each job that has failed for good, with its steps, and is retried without end. Without it such a job just ends. */
+  /**
+   * Continues each job that has failed for good, with its steps, and is retried without end.
+   *
+   * Without it, a job that has run out of attempts is kept for `resumeJob`. One that has given up or was aborted just ends.
+   */
   onJobFailed(handler: (job: Job<T>, reason: string) => unknown): this {
     if (this.definition.onJobFailed) throw new TypeError(`the kind ${this.name} has two handlers for failed jobs; use one, which can read job.jobName`);
     this.definition.onJobFailed = handler;
+    return this;
+  }
+
+  /**
+   * Handles each signal or event that was accepted, but that its job has not read when it ends, as to refund a late payment.
+   *
+   * It runs like the handler of a message, and takes effect once. `codec` is that of the values.
+   */
+  onUnread<S = unknown>(handler: (entity: Entity<T>, signal: UnreadSignal<S>) => unknown, codec: Codec<S> = json): this {
+    if (this.definition.onUnread) throw new TypeError(`the kind ${this.name} has two handlers for unread signals; use one, which can read the signal's job and name`);
+    this.definition.onUnread = (entity: Entity<T>, { job, name, ...body }: Body & { job: string; name: string }) =>
+      handler(entity, {
+        job,
+        name,
+        get value() {
+          return reading(() => codec.decode(bodyOf(body)));
+        },
+      });
     return this;
   }
 

@@ -10,6 +10,8 @@ const OPTIONS = Symbol('funk message options');
 
 /** The type of the message with which the proxy reports a rejection. */
 export const REJECTED = 'funk.rejected';
+/** The type of the message with which it says that a job has left signals unread. */
+export const UNREAD = 'funk.unread';
 
 /** A message with the name and the version of its type. `Reply` is what a call of it returns. */
 export interface Message<T = unknown, Reply = unknown> {
@@ -78,6 +80,7 @@ const optionsOf = <T, Reply>(message: Message<T, Reply>): MessageOptions<T, Repl
 export function message<T = void, Reply = void>(type: string, options: MessageOptions<T, Reply> = {}): MessageType<T, Reply> {
   if (typeof type !== 'string' || !type) throw new TypeError('a type of message needs a name');
   if (type === REJECTED) throw new TypeError(`the name ${REJECTED} is reserved; use onRejected()`);
+  if (type === UNREAD) throw new TypeError(`the name ${UNREAD} is reserved; use onUnread()`);
   const { codec, replyCodec } = options;
   const versions = new Versions(`the message ${type}`, options);
   return Object.assign((data: T) => ({ type, version: versions.current, data, ...((codec ?? replyCodec) && { [OPTIONS]: options }) }), {

@@ -4,14 +4,17 @@ import { Attempt } from './attempt.js';
 import { callerOf } from './caller.js';
 import { cancelAtShutdown } from './cancellation.js';
 import { handlePage, readersOf } from './changes.js';
+import { json } from './codecs.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
 import { isExcused } from './failures.js';
 import { header, kindOf, open, ownership, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
 import type { Kind } from './kind.js';
-import { decodeMessage, decodeRejection, REJECTED } from './messages.js';
+import { decodeMessage, decodeRejection, REJECTED, UNREAD } from './messages.js';
+import { bodyOf, checkName } from './protocol.js';
 import { declareRoutes, type Endpoint } from './routes.js';
+import type { Session } from './session.js';
 import { contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
 
 /** A kind with any type of value. */
@@ -34,15 +37,36 @@ const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
 /** This status uses up no attempt, because another version of the program may be able to run the job. */
 const EXCUSED = 501;
 
-function handleJob(definition: Definition<unknown>, job: Job): unknown {
+function openAttempt(definition: Definition<unknown>, session: Session, headers: AnyHeaders, job: string): Attempt {
+  const has = (name: string) => header(headers, name) !== undefined;
+  return new Attempt(session, {
+    hasWorkflows: has('funk-steps'),
+    hasReplay: has('funk-replay'),
+    hasTries: has('funk-tries'),
+    begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
+    version: definition.jobVersion(job),
+    isStrict: definition.hasStrictJobs,
+  });
+}
+
+function handleJob(definition: Definition<unknown>, session: Session, job: Job): unknown {
   const handler = definition.handler('job', job.jobName);
-  if (job.jobFailure !== undefined) return definition.onJobFailed?.(job as never, job.jobFailure as never);
-  return handler(job as never, suffix(job.jobName) as never);
+  if (job.jobFailure === undefined) return handler(job as never, suffix(job.jobName) as never);
+  if (definition.onJobFailed) return definition.onJobFailed(job as never, job.jobFailure as never);
+  if (session.hasTries) session.write('PUT', '/keep?exhausted=true');
+}
+
+/** The proxy sends its message again while more signals are left. */
+async function handleUnread({ name, onUnread }: Definition<unknown>, session: Session, entity: Entity, { job }: { job: string }): Promise<void> {
+  if (!onUnread) throw new TypeError(`the kind ${name} has no handler for unread signals; add one with onUnread()`);
+  const reply = await session.writeNow('POST', `/jobs/${checkName(job)}/unread?next=true`, '');
+  for (const signal of json.decode<{ signals: object[] }>(bodyOf(reply)).signals) await onUnread(entity as never, { ...signal, job } as never);
 }
 
 /** Returns the encoded reply of a call, if it has one. */
-async function handleMessage(definition: Definition<unknown>, entity: Entity, body: Uint8Array, isCall: boolean): Promise<string | undefined> {
+async function handleMessage(definition: Definition<unknown>, session: Session, entity: Entity, body: Uint8Array, isCall: boolean): Promise<string | undefined> {
   const message = decodeMessage(body);
+  if (message.type === UNREAD) return void (await handleUnread(definition, session, entity, message.data as { job: string }));
   if (message.type !== REJECTED) return definition.handler('message', message.type)(entity as never, { message, isCall } as never) as Promise<string | undefined>;
   const notice = decodeRejection(message);
   return void (await definition.handler('rejection', notice.message.type)(entity as never, notice as never));
@@ -50,7 +74,7 @@ async function handleMessage(definition: Definition<unknown>, entity: Entity, bo
 
 async function run(definition: Definition<unknown>, caller: string, { request, response, read, respond }: Exchange): Promise<void> {
   const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key, isPosted: true });
-  const attempt = caller === 'job' ? new Attempt(session, header(request.headers, 'funk-steps') !== undefined, header(request.headers, 'funk-replay') !== undefined) : undefined;
+  const attempt = caller === 'job' ? openAttempt(definition, session, request.headers, entity.jobName ?? '') : undefined;
   const job = attempt && new Job(session, origin, definition, attempt);
   // A shutdown must not count as a crash of the job.
   const stop = () => respond(EXCUSED, 'the work was stopped', { connection: 'close' });
@@ -59,13 +83,13 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
   const ignoreShutdown = job && cancelAtShutdown(session.controller);
   try {
     const reply = await runHandler(session, async () => {
-      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job), job.jobFailure === undefined));
+      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, session, job), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';
         return void (await definition.handler(caller, name)(entity as never, suffix(name) as never));
       }
-      return handleMessage(definition, entity, await read(), caller === 'call');
+      return handleMessage(definition, session, entity, await read(), caller === 'call');
     });
     // A job that returns because of its signal has not ended.
     if (entity.signal.aborted) return;
@@ -81,7 +105,8 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
     const failed = job && (isExcused(error) || !definition.findHandler('job', job.jobName)) ? EXCUSED : 500;
     const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
     if (status >= 500) console.error(error);
-    const { text, isJson } = await contentOf(error);
+    // The copy of a step's error may throw for the properties that `contentOf` reads.
+    const { text, isJson } = job ? { text: reasonOf(error), isJson: false } : await contentOf(error);
     const headers = { ...(isRejected && { 'funk-rejected': 'true' }), ...(isJson && caller === 'call' && { 'content-type': 'application/json' }) };
     if (!entity.signal.aborted) respond(status, text, headers);
   } finally {

@@ -84,35 +84,35 @@ export function bodyOf({ text, base64 = '' }: Body): Stored {
   return text ?? Buffer.from(base64, 'base64');
 }
 
-/** Sends a batch, and returns the reply to its last operation. */
-export type SendBatch = (url: string, body: string) => Promise<Reply>;
+/** Sends a batch, and returns the reply to its last operation. `step` is the id of the step to whose try the batch belongs. */
+export type SendBatch = (url: string, body: string, step?: string) => Promise<Reply>;
 
 const lastReply = (text: string): Reply => (JSON.parse(text) as Reply[]).at(-1) ?? { status: 204 };
 
-const sendBatch: SendBatch = async (url, body) => lastReply((await request('POST', `${url}/batch`, { body })).text);
+const sendBatch: SendBatch = async (url, body, step) => lastReply((await request('POST', `${url}/batch`, { body, headers: step ? { 'funk-step': step } : undefined })).text);
 
 /** Quicker, but instrumentation of node:http does not see it. */
-export const sendStep: SendBatch = async (url, body) => {
+export const sendStep: SendBatch = async (url, body, step) => {
   const { port, path } = locate(`${url}/batch`);
-  const { status, text } = await post(port, path, body);
+  const { status, text } = await post(port, path, body, step);
   if (status >= 300) throw new PlatformError(status, text);
   return lastReply(text);
 };
 
 /** Runs the operations in as few batches as possible. Returns the reply to the last one. */
-export async function run(url: string, operations: string[], sendLast = sendBatch): Promise<Reply> {
+export async function run(url: string, operations: string[], sendLast = sendBatch, step?: string): Promise<Reply> {
   let batch: string[] = [];
   let size = 1;
   for (const next of operations) {
     const added = Buffer.byteLength(next) + 1;
     if (size + added > MAX_BATCH_BYTES || batch.length === MAX_BATCH_OPERATIONS) {
-      await sendBatch(url, `[${batch.join()}]`);
+      await sendBatch(url, `[${batch.join()}]`, step);
       [batch, size] = [[], 1];
     }
     batch.push(next);
     size += added;
   }
-  return sendLast(url, `[${batch.join()}]`);
+  return sendLast(url, `[${batch.join()}]`, step);
 }
 
 /** Commits a transaction outside a request with its last batch. `next` has the parameters of another to begin. */

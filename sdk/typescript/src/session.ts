@@ -2,10 +2,13 @@ import { running } from './calls.js';
 import { Controller } from './cancellation.js';
 import { PlatformError } from './error.js';
 import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
+import { Transaction } from './transaction.js';
+import { tryHasEnded } from './tries.js';
 
-/** Far more than a transaction may have. It only keeps a runaway loop from taking all memory. */
-const MAX_BUFFERED_CHARACTERS = 16 << 20;
 const COMMIT = operation('POST', '/commit');
+const ROLLBACK = operation('POST', '/rollback');
+/** The reply to the result of a try whose reads are outdated. */
+export const CONFLICT = 203;
 
 function isSame(value: Stored, other: Stored | null | undefined): boolean {
   return other !== null && other !== undefined && (value === other || Buffer.from(value).equals(Buffer.from(other)));
@@ -16,15 +19,21 @@ function runCallbacks(callbacks: (() => unknown)[]): void {
   for (const callback of callbacks) new Promise((resolve) => resolve(callback())).catch(console.error);
 }
 
-/** The use of one state URL: buffers the writes, and keeps the calls in order. */
+/** The use of one state URL: directs each operation to its caller's transaction, and keeps the calls in order. */
 export class Session {
   /** What a successful response must carry. */
   headers: Record<string, string> = {};
   readonly controller = new Controller();
+  /** The transaction of all code that is not the action of a step. */
+  readonly own = new Transaction();
+  /** In a job: the transaction of the try whose action is calling, if any. */
+  currentTry: (() => Transaction | undefined) | undefined;
+  /** Whether the proxy keeps the transactions of tries apart. */
+  hasTries = false;
+  /** In a job: ends the attempt if the proxy is too old for a feature. */
+  requireTries: ((feature: string) => void) | undefined;
   /** Whether the status of the response has discarded changes. */
   hasDiscarded = false;
-  /** Whether the key may be locked. */
-  isLocked: boolean;
   /** The last commit or rollback. */
   ended: Promise<void> | undefined;
   /** Called after each of them. */
@@ -50,20 +59,12 @@ export class Session {
   begin: (() => Promise<void>) | undefined;
   #ready: Promise<void> | undefined;
   #isMerged = false;
-  #buffer: string[] = [];
-  #bufferedCharacters = 0;
-  /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
-  #valueWrites: { start: number; end: number } | undefined;
-  /** Replaced with each transaction, so that a late reply cannot fill the next one's. `null`: the key has no value. */
-  #cache: { value?: Stored | null };
-  /** The last call, while it is in flight or has failed. Later calls wait for it, and share its failure. */
+  /** The last call, while it is in flight. Later calls wait for it. */
   #lastCall: Promise<unknown> | undefined;
-  /** Updates that wait for the value. The transaction ends only after their writes. */
-  readonly #updates = new Set<Promise<unknown>>();
-  #afterCommit: (() => unknown)[] = [];
+  /** How many commits it has sent. Each takes the lock from all its transactions. */
+  #commits = 0;
   /** How many handlers have yet to return their `Response`. */
   #responders = 0;
-  #hasSentWrites = false;
   /** Whether the proxy has been told that more changes are due. */
   #isPending = false;
   #isClosed = false;
@@ -76,25 +77,46 @@ export class Session {
     /** Whether `headers` are sure to reach the proxy. If not, the changes travel in calls. */
     readonly writesHead = false,
   ) {
-    this.isLocked = inline !== undefined;
-    this.#cache = inline === undefined ? {} : { value: inline === 'none' ? null : Buffer.from(inline.slice(1, -1), 'base64') };
+    if (inline === undefined) return;
+    this.own.isLocked = true;
+    this.own.cache.value = inline === 'none' ? null : Buffer.from(inline.slice(1, -1), 'base64');
+  }
+
+  get #caller(): Transaction {
+    return this.currentTry?.() ?? this.own;
+  }
+
+  /** The transaction that has the caller's changes. */
+  #target(caller = this.#caller): Transaction {
+    return caller.isShared ? this.own : caller;
+  }
+
+  /** The same for a use of the URL. A proxy before 0.1.4 has one transaction for a job, so a try shares that from then on. */
+  #urlTarget(caller = this.#caller): Transaction {
+    if (!this.hasTries && caller !== this.own && !caller.isShared) {
+      this.own.absorb(caller);
+      caller.isShared = true;
+    }
+    return this.#target(caller);
   }
 
   get isClosed(): boolean {
     return this.#isClosed;
   }
 
-  get hasChanges(): boolean {
-    return this.#buffer.length > 0 || this.#hasSentWrites || this.#updates.size > 0;
+  /** Whether the caller may have the key's lock. */
+  get isLocked(): boolean {
+    return this.#target().isLocked;
   }
 
   get isInTransaction(): boolean {
-    return !this.#isClosed && (this.isLocked || this.hasChanges);
+    return !this.#isClosed && (this.isLocked || this.#target().hasChanges);
   }
 
-  /** Whether a commit would have nothing to do, and would succeed. */
+  /** Whether the caller's commit would have nothing to do, and would succeed. */
   get isSettled(): boolean {
-    return !this.#isClosed && !this.isInTransaction && !this.#lastCall && this.#afterCommit.length === 0;
+    const transaction = this.#target();
+    return !this.#isClosed && !this.#lastCall && transaction.isEmpty && !transaction.failure && !transaction.isClosed;
   }
 
   /** Await this before each use of `url` outside a request. */
@@ -102,80 +124,98 @@ export class Session {
     return (this.#ready ??= this.begin?.() ?? Promise.resolve());
   }
 
-  /** Waits for the calls in flight, and rejects if one has failed. */
-  async checkCalls(): Promise<void> {
-    await this.#lastCall;
+  /** Waits for the calls in flight, and rejects if one of this caller has failed. */
+  async checkCalls(caller: Transaction): Promise<void> {
+    await this.awaitCalls();
+    const { failure } = this.#target(caller);
+    if (failure) throw failure.error;
   }
 
-  /** Returns whether calls were in flight, once they have succeeded. */
+  /** Returns whether calls were in flight, once they have ended. */
   async awaitCalls(): Promise<boolean> {
-    return (await this.#lastCall?.then(() => true, () => false)) ?? false;
+    return (await this.#lastCall?.then(() => true, () => true)) ?? false;
   }
 
-  checkOpen(): void {
-    if (!this.#isClosed) return;
-    throw new PlatformError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
+  /** Set if the caller has updates that still wait for the value. */
+  updatesOf(caller: Transaction): Promise<unknown> | undefined {
+    const { updates } = this.#target(caller);
+    return updates.size > 0 ? Promise.all(updates) : undefined;
   }
 
-  /** A request's late write often comes from a callback, where an exception would end the process. So it is logged instead. */
-  #acceptsWrite(): boolean {
+  checkOpen(caller = this.#caller): void {
+    if (this.#isClosed) throw new PlatformError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
+    if (caller.isClosed) throw tryHasEnded();
+  }
+
+  /** The transaction that takes a write. A request's late write often comes from a callback, where an exception would end the process. So it is logged instead. */
+  #writeTarget(): Transaction | undefined {
+    const caller = this.#caller;
     try {
-      this.checkOpen();
-      return true;
+      this.checkOpen(caller);
     } catch (error) {
       if (this.kind === 'outside') throw error;
       console.error('a write was not stored:', error);
-      this.onLateWrite();
-      return false;
+      if (this.#isClosed) this.onLateWrite();
+      return undefined;
     }
+    const transaction = this.#target(caller);
+    transaction.noteAuthor(caller);
+    return transaction;
   }
 
   write(method: Method, path: string, body?: Stored): void {
-    if (this.#acceptsWrite()) this.#push([operation(method, path, body)]);
-  }
-
-  #push(operations: string[]): void {
-    const characters = operations.reduce((sum, { length }) => sum + length, 0);
-    if (this.#bufferedCharacters + characters > MAX_BUFFERED_CHARACTERS) {
-      throw new PlatformError(413, 'the changes exceed what one transaction may have; commit them in parts');
-    }
-    this.#bufferedCharacters += characters;
-    this.#buffer.push(...operations);
+    this.#writeTarget()?.push([operation(method, path, body)]);
   }
 
   async read(path: string): Promise<Stored | null> {
     this.checkOpen();
     const get = operation('GET', path);
     // A snapshot takes no writes along, because they would wait for the lock.
-    const reply = await (path.startsWith('/snapshot') ? this.#call([get]) : this.#flush(get));
+    const reply = await (path.startsWith('/snapshot') ? this.#call(this.#target(), [get]) : this.#flush(get));
     return reply.status === 200 ? bodyOf(reply) : null;
   }
 
   /** A write that has a reply, and so is sent at once. */
   async writeNow(method: Method, path: string, body: Stored): Promise<Reply> {
     this.checkOpen();
+    this.#readTarget();
     this.write(method, path, body);
     return this.#flush();
   }
 
+  /** The transaction for a read. If the job's own code has only read so far, it begins anew after the commit of a step, and so sees its changes. */
+  #readTarget(): Transaction {
+    const transaction = this.#urlTarget();
+    if (transaction === this.own && transaction.isLocked && transaction.commitsBeforeLock !== this.#commits && !transaction.hasChanges) {
+      transaction.isLocked = false;
+      transaction.cache = {};
+      // If this fails, so does the read.
+      this.#call(transaction, [ROLLBACK]).catch(() => {});
+    }
+    return transaction;
+  }
+
   #flush(...reads: string[]): Promise<Reply> {
-    const writes = this.#take();
-    this.isLocked = true;
+    const transaction = this.#readTarget();
+    const writes = transaction.take();
+    if (!transaction.isLocked) transaction.commitsBeforeLock = this.#commits;
+    transaction.isLocked = true;
     // A response that the SDK does not see must not commit these without the rest.
-    if (writes.length > 0 && this.kind === 'request' && !this.writesHead && !this.#isPending && isV2(this.url)) {
+    if (writes.length > 0 && transaction === this.own && this.kind === 'request' && !this.writesHead && !this.#isPending && isV2(this.url)) {
       this.#isPending = true;
       writes.unshift(operation('PUT', '/pending'));
     }
-    return this.#call([...writes, ...reads]);
+    return this.#call(transaction, [...writes, ...reads]);
   }
 
   /** Nothing runs between the read of the cache and `use`, so concurrent updates see each other. */
   async withValue<R>(use: (value: Stored | null) => R): Promise<R> {
     this.checkOpen();
-    const cache = this.#cache;
+    const transaction = this.#readTarget();
+    const { cache, ends } = transaction;
     if (cache.value === undefined) {
       const value = await this.read('');
-      if (cache !== this.#cache) throw new PlatformError(409, 'the transaction ended during a read; await reads before commit() and rollback()');
+      if (ends !== transaction.ends) throw new PlatformError(409, 'the transaction ended during a read; await reads before commit() and rollback()');
       if (cache.value === undefined) cache.value = value;
     }
     return use(cache.value);
@@ -183,39 +223,37 @@ export class Session {
 
   /** The same for a `change` that writes. It belongs to the transaction even if the caller does not await it. */
   update<R>(change: (value: Stored | null) => R): Promise<R> {
-    const waits = this.#cache.value === undefined;
     const updated = this.withValue(change);
-    if (waits) {
-      const remove = () => this.#updates.delete(updated);
-      this.#updates.add(updated);
+    const { cache, updates } = this.#target();
+    if (cache.value === undefined) {
+      const remove = () => updates.delete(updated);
+      updates.add(updated);
       updated.then(remove, remove);
     }
     return updated;
   }
 
   setValue(value: Stored): void {
-    if (!this.#acceptsWrite() || isSame(value, this.#cache.value)) return;
-    const writes = [operation('PUT', '', value), ...this.deriveTerms(value, this.#cache.value)];
-    const replaced = this.#valueWrites?.end === this.#buffer.length ? this.#valueWrites : undefined;
-    this.#push(writes);
-    if (replaced) this.#bufferedCharacters -= this.#buffer.splice(replaced.start, replaced.end - replaced.start).join('').length;
-    this.#valueWrites = { start: this.#buffer.length - writes.length, end: this.#buffer.length };
-    this.#cache.value = value;
+    const transaction = this.#writeTarget();
+    if (!transaction || isSame(value, transaction.cache.value)) return;
+    transaction.setValue(value, [operation('PUT', '', value), ...this.deriveTerms(value, transaction.cache.value)]);
   }
 
   /** Sets the terms of the value as it is. */
   reindex(): Promise<void> {
-    return this.withValue((value) => this.#push(value === null ? [] : this.deriveTerms(value, value)));
+    return this.withValue((value) => this.own.push(value === null ? [] : this.deriveTerms(value, value)));
   }
 
   deleteAll(): void {
-    this.write('DELETE', '');
-    this.#cache.value = null;
+    const transaction = this.#writeTarget();
+    if (!transaction) return;
+    transaction.push([operation('DELETE', '')]);
+    transaction.cache.value = null;
   }
 
   afterCommit(callback: () => unknown): void {
     if (this.kind === 'request') requireV2(this.url, 'callbacks after a commit');
-    if (this.#acceptsWrite()) this.#afterCommit.push(callback);
+    this.#writeTarget()?.afterCommit.push(callback);
   }
 
   /** Runs a handler that returns its response. Any response that begins meanwhile is another's, and must not commit half of its changes. */
@@ -228,45 +266,112 @@ export class Session {
     }
   }
 
-  end(how: 'commit' | 'rollback'): Promise<void> {
-    return (this.ended = this.#end(how).then(() => {}));
+  end(how: 'commit' | 'rollback', caller = this.#caller): Promise<void> {
+    return (this.ended = this.#end(caller, how).then(() => {}));
   }
 
-  /** Begins or finishes a step, which commits. */
-  step(method: Method, path: string, body?: Stored): Promise<Reply> {
-    return this.#end('commit', operation(method, path, body));
-  }
-
-  /** Reports the error of a step, which leaves the transaction alone. */
-  report(path: string, body: Stored): Promise<Reply> {
-    this.checkOpen();
-    return this.#call([operation('PUT', path, body)]);
+  /** Commits, and begins a step. */
+  beginStep(caller: Transaction, path: string): Promise<Reply> {
+    return this.#end(caller, 'commit', operation('POST', path));
   }
 
   /** Commits, and returns the outcome of a wait or a sleep. If the attempt is to end, the session is suspended. */
-  wait(path: string, body?: string): Promise<Reply> {
-    return this.#end('wait', operation('POST', path, body));
+  wait(caller: Transaction, path: string, body?: string): Promise<Reply> {
+    return this.#end(caller, 'wait', operation('POST', path, body));
   }
 
-  async #end(how: 'commit' | 'rollback' | 'wait', last = COMMIT): Promise<Reply> {
-    if (how !== 'rollback' && this.#updates.size > 0) await Promise.all(this.#updates);
-    this.checkOpen();
-    const [writes, callbacks] = [this.#take(), this.#afterCommit.splice(0)];
+  /** Repeats the request of a pending step or wait. The caller's writes stay unsent if that is possible, because another branch has made them. */
+  askAgain(caller: Transaction, path: string, body?: string): Promise<Reply> {
+    return this.#commitSent(caller, operation('POST', path, body));
+  }
+
+  /** Gives the pending wait up. */
+  abandonWait(): Promise<Reply> {
+    return this.#commitSent(this.own, operation('DELETE', '/waits'), COMMIT);
+  }
+
+  #commitSent(caller: Transaction, ...operations: string[]): Promise<Reply> {
+    const transaction = this.#urlTarget(caller);
+    if (transaction.isLocked) return this.#end(caller, 'commit', ...operations);
+    this.checkOpen(caller);
+    this.#commits++;
+    return this.#call(transaction, operations, sendStep);
+  }
+
+  /**
+   * Ends a try, and commits its changes with its result.
+   *
+   * With `takesOwn` the unsent writes of the job's own code go along, because a callback of the action may have lost its context.
+   */
+  finishTry(caller: Transaction, path: string, result: Stored, takesOwn: boolean): Promise<Reply> {
+    const { own } = this;
+    const last = operation('PUT', path, result);
+    if (!this.hasTries) return this.#end(caller, 'result', last);
+    this.checkOpen(caller);
+    // A conflict would discard them.
+    const hasLostLock = caller.isLocked && caller.commitsBeforeLock !== this.#commits;
+    if (!takesOwn || own.isEmpty || own.isLocked || own.failure || hasLostLock) return this.#end(caller, 'result', last);
+    caller.absorb(own);
+    const { writes, callbacks } = caller.end();
+    caller.isClosed = true;
+    this.#commits++;
+    return this.#call(caller, [...writes, last], async (...batch) => {
+      const reply = await sendStep(...batch);
+      if (reply.status !== CONFLICT) runCallbacks(callbacks);
+      // Before the next call, which must not commit the rest of them.
+      else own.failure = { error: new PlatformError(409, "the job's own changes were discarded with those of a step whose reads are outdated") };
+      return reply;
+    });
+  }
+
+  /** Reports the error of a try that has ended, and discards its changes. `hasPolicy` makes the proxy commit. */
+  async failTry(caller: Transaction, path: string, error: Stored, hasPolicy: boolean): Promise<Reply> {
+    const report = operation('PUT', path, error);
+    if (!this.hasTries) {
+      await this.discardTry(caller);
+      if (hasPolicy) return this.#commitSent(this.own, report);
+    }
+    this.checkOpen(this.own);
+    caller.end();
+    if (this.hasTries) this.#commits++;
+    return this.#call(this.hasTries ? caller : this.own, [report], sendStep);
+  }
+
+  /** Discards the changes of a try that has ended. In a shared transaction they stay if other code has made changes too. */
+  async discardTry(caller: Transaction): Promise<void> {
+    if (this.#isClosed || this.controller.isAborted) return;
+    if (caller.isShared && this.own.author === caller) await this.end('rollback', this.own);
+    const { isLocked } = caller;
+    caller.end();
+    if (isLocked) await this.#rollback(caller);
+  }
+
+  async #end(caller: Transaction, how: 'commit' | 'rollback' | 'wait' | 'result', ...last: string[]): Promise<Reply> {
+    this.checkOpen(caller);
+    const transaction = this.#urlTarget(caller);
+    if (how === 'result') caller.isClosed = true;
+    if (how !== 'rollback' && transaction.updates.size > 0) {
+      await Promise.all(transaction.updates);
+      this.checkOpen(how === 'result' ? this.own : caller);
+    }
+    const { writes, callbacks } = transaction.end();
     // A wait that begins leaves its commit to the response, which then makes no call for these.
-    const commitsFirst = how === 'wait' && (this.#isPending || callbacks.length > 0);
-    this.#cache = {};
+    const commitsFirst = how === 'wait' && ((this.#isPending && transaction === this.own) || callbacks.length > 0);
+    if (transaction === this.own) this.#isPending = false;
     this.#isClosed = this.kind === 'outside';
-    this.isLocked = this.#isPending = this.#hasSentWrites = false;
     try {
-      if (how === 'rollback') return await this.#rollback();
+      if (how === 'rollback') return await this.#rollback(transaction);
+      this.#commits++;
       if (commitsFirst) {
         // Outside the session, whose suspension must not stop them. If the commit fails, so does the next call.
-        this.#call([...writes.splice(0), COMMIT]).then(() => running.run(undefined, runCallbacks, callbacks), () => {});
+        this.#call(transaction, [...writes.splice(0), COMMIT]).then(() => running.run(undefined, runCallbacks, callbacks), () => {});
       }
       const merged = this.#ready ? undefined : this.merge?.(writes);
       this.#isMerged = merged !== undefined;
-      const reply = await (merged ?? (this.submit ? this.#call(writes, this.submit) : this.#call([...writes, last], last === COMMIT ? undefined : sendStep)));
-      if (!commitsFirst) runCallbacks(callbacks);
+      const isPlain = last.length === 0;
+      const reply = await (merged ??
+        (this.submit ? this.#call(transaction, writes, this.submit) : this.#call(transaction, writes.concat(isPlain ? COMMIT : last), isPlain ? undefined : sendStep)));
+      if (!commitsFirst && !(how === 'result' && reply.status === CONFLICT)) runCallbacks(callbacks);
       return reply;
     } finally {
       this.onEnd();
@@ -276,80 +381,81 @@ export class Session {
   /** After a handler has failed. An error handler may still respond with success, so what was sent is rolled back. */
   async abort(): Promise<void> {
     const ownsUrl = !this.#isMerged && (!this.begin || !!this.#ready);
-    const needsRollback = this.kind === 'outside' ? ownsUrl : this.#hasSentWrites && !this.#isClosed;
+    const needsRollback = this.kind === 'outside' ? ownsUrl : this.own.hasSentWrites && !this.#isClosed;
     if (!this.#isClosed) this.headers = {};
     this.isCutOff ||= !this.#isClosed && this.controller.isAborted;
     this.#isClosed = true;
-    this.#take();
+    this.own.take();
     // If this fails, so has the transaction. The handler's own error says more.
-    if (needsRollback) await this.#rollback().catch(() => {});
+    if (needsRollback) await this.#rollback(this.own).catch(() => {});
   }
 
   /** Before the response: moves the writes into `headers`, or sends them. The response must wait if this returns a promise. */
   close(status: number): Promise<unknown> | undefined {
+    const { own } = this;
     if (this.isSuspended) return undefined;
     // A rollback may be in flight. If it has failed, so does the request, in the proxy.
     if (this.#isClosed) return this.#lastCall?.catch(() => {});
     this.isCutOff ||= this.controller.isAborted;
-    if (status < 400 && this.#responders === 0 && this.#updates.size > 0) {
-      const closed = Promise.all(this.#updates).then(() => this.close(status));
+    if (status < 400 && this.#responders === 0 && own.updates.size > 0) {
+      const closed = Promise.all(own.updates).then(() => this.close(status));
       return closed.finally(() => (this.#isClosed = true));
     }
     this.#isClosed = true;
-    const writes = this.#take();
+    const writes = own.take();
     if (status >= 400) {
       this.headers = {};
-      this.hasDiscarded = this.#hasSentWrites;
+      this.hasDiscarded = own.hasSentWrites;
       return undefined;
     }
-    if (this.#responders > 0 && this.#hasSentWrites) {
+    if (this.#responders > 0 && own.hasSentWrites) {
       return Promise.reject(new Error('a response has begun before the handler of withEntity() has returned, so its changes are discarded'));
     }
     if (this.#isPending) writes.push(operation('DELETE', '/pending'));
-    if (this.#afterCommit.length > 0) return this.#call([...writes, operation('PUT', '/outcome')]).then(() => void this.#awaitOutcome());
+    if (own.afterCommit.length > 0) return this.#call(own, [...writes, operation('PUT', '/outcome')]).then(() => void this.#awaitOutcome());
     if (writes.length > 0) {
       const header = this.writesHead ? changesHeader(writes) : undefined;
-      if (header === undefined) return this.#call(writes);
+      if (header === undefined) return this.#call(own, writes);
       this.headers['funk-changes'] = header;
     }
-    return this.#lastCall;
+    return this.#lastCall || own.failure ? this.checkCalls(own) : undefined;
   }
 
   async #awaitOutcome(): Promise<void> {
     try {
       await request('GET', `${this.url}/outcome`);
-      runCallbacks(this.#afterCommit.splice(0));
+      runCallbacks(this.own.afterCommit.splice(0));
     } catch (error) {
       // 410: the commit has failed, or its outcome is unknown.
       if (!(error instanceof PlatformError && error.status === 410)) console.error('the callbacks of afterCommit() were not run:', error);
     }
   }
 
-  #take(): string[] {
-    this.#hasSentWrites ||= this.#buffer.length > 0;
-    this.#bufferedCharacters = 0;
-    this.#valueWrites = undefined;
-    return this.#buffer.splice(0);
+  #rollback(transaction: Transaction): Promise<Reply> {
+    return this.#call(transaction, [ROLLBACK], undefined, true);
   }
 
-  #rollback(): Promise<Reply> {
-    this.#lastCall = this.#lastCall?.catch(() => {});
-    return this.#call([operation('POST', '/rollback')]);
-  }
-
-  #call(operations: string[], sendLast?: SendBatch): Promise<Reply> {
-    const before = this.kind === 'outside' ? Promise.all([this.ready(), this.#lastCall]) : Promise.resolve(this.#lastCall);
-    const call: Promise<Reply> = before.then(async () => {
-      const reply = await run(this.url, operations, sendLast);
-      // The response of an attempt that has failed meanwhile discards the wait.
-      if (reply.status === 202 && !this.#isClosed) {
+  #call(transaction: Transaction, operations: string[], sendLast?: SendBatch, clearsFailure = false): Promise<Reply> {
+    const ready = this.kind === 'outside' ? this.ready() : undefined;
+    const send = async () => {
+      try {
+        if (ready) await ready;
+        if (clearsFailure) transaction.failure = undefined;
+        if (transaction.failure) throw transaction.failure.error;
+        const reply = await run(this.url, operations, sendLast, this.hasTries ? transaction.step : undefined);
+        // The response of an attempt that has failed meanwhile discards the wait.
+        if (reply.status !== 202 || this.#isClosed) return reply;
         this.isSuspended = true;
         this.onSuspend();
-        return never();
+        return await never();
+      } catch (error) {
+        transaction.failure = { error };
+        throw error;
+      } finally {
+        if (this.#lastCall === call) this.#lastCall = undefined;
       }
-      if (this.#lastCall === call) this.#lastCall = undefined;
-      return reply;
-    });
+    };
+    const call: Promise<Reply> = Promise.resolve(this.#lastCall).then(send, send);
     this.#lastCall = call;
     return call;
   }

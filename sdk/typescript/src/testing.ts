@@ -3,12 +3,13 @@
  *
  * @module funk-cluster/testing
  */
-import { spawn } from 'node:child_process';
+import { execFile, spawn } from 'node:child_process';
 import { mkdtemp, readFile, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { promisify } from 'node:util';
 import { Client, FunkError } from './client.js';
 import native from './program.cjs';
 import { address, checkName, operation, request, run } from './protocol.js';
@@ -16,6 +17,7 @@ import { address, checkName, operation, request, run } from './protocol.js';
 const MAX_LOG_CHARACTERS = 64 << 10;
 const SKIP_TIMEOUT_MS = 30_000;
 const POLL_INTERVAL_MS = 100;
+const LISTING_TIMEOUT_MS = 10_000;
 
 /** What `Cluster.start` runs. */
 export interface ClusterOptions {
@@ -41,6 +43,23 @@ export interface Status {
   nodes: { name: string; state: string; url: string; state_url_file?: string }[];
 }
 
+/** Fails if jobs of strict kinds have left signals unread. It checks nothing if the test has stopped the majority of the nodes. */
+async function checkSignals(consoleUrl: string, options: Pick<ClusterOptions, 'cwd' | 'env'> = {}): Promise<void> {
+  let unread: string[];
+  try {
+    const response = await fetch(`${consoleUrl}/status`, { signal: AbortSignal.timeout(LISTING_TIMEOUT_MS) });
+    const { cluster, nodes } = (await response.json()) as { cluster: string; nodes: { state: string; connect: string | null }[] };
+    const running = nodes.filter(({ state, connect }) => state === 'running' && connect);
+    if (running.length <= nodes.length / 2) return;
+    const parameters = ['state', 'jobs', '--state', 'unread', '--json', '--cluster', cluster, '--connect', String(running[0]?.connect)];
+    const { stdout } = await promisify(execFile)(native.findProgram() ?? 'funk', parameters, { ...options, timeout: LISTING_TIMEOUT_MS });
+    unread = stdout.split('\n').filter((line) => line && (JSON.parse(line) as { reported?: boolean }).reported);
+  } catch (error) {
+    return console.warn(`the check for unread signals has failed: ${String(error)}`);
+  }
+  if (unread.length > 0) throw new Error(`jobs have left signals unread; handle them with onUnread(), or take them with takeUnreadSignals():\n${unread.join('\n')}`);
+}
+
 /**
  * A local cluster of real processes, for tests.
  *
@@ -56,8 +75,12 @@ export class Cluster {
     readonly url: string,
     /** The address of the console. */
     readonly console: string,
-    /** Ends the processes that `start` has started, and deletes their data. Call it in `after` or `afterAll`, or use `await using`. */
-    readonly stop: () => Promise<void> = async () => {},
+    /**
+     * Ends the processes that `start` has started, and deletes their data. Call it in `after` or `afterAll`, or use `await using`.
+     *
+     * It rejects if a job of a kind with `strictJobs` has left a signal unread, and nothing has taken that. After `attach` it only checks this.
+     */
+    readonly stop: () => Promise<void> = () => checkSignals(console),
     /** The last output of the processes that `start` has started. */
     readonly logs: () => string = () => '',
   ) {
@@ -68,7 +91,8 @@ export class Cluster {
   static async start({ command, flags = [], nodes = 1, cwd, env }: ClusterOptions): Promise<Cluster> {
     const data = await mkdtemp(join(tmpdir(), 'funk-test-'));
     const parameters = ['dev', '--json', '--nodes', String(nodes), '--http', '127.0.0.1:0', '--data-dir', data, ...flags, '--', ...command];
-    const child = spawn(native.findProgram() ?? 'funk', parameters, { cwd, env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
+    const options = { cwd, env: { ...process.env, ...env } as Record<string, string> };
+    const child = spawn(native.findProgram() ?? 'funk', parameters, { ...options, stdio: ['ignore', 'pipe', 'pipe'] });
     let logs = '';
     child.stderr.setEncoding('utf8').on('data', (chunk: string) => (logs = (logs + chunk).slice(-MAX_LOG_CHARACTERS)));
     child.on('error', (error) => (logs += native.explain(error, cwd)));
@@ -83,10 +107,15 @@ export class Cluster {
       await rm(data, { recursive: true, force: true });
     }
 
+    function checkAndStop(console: string) {
+      const isRunning = !child.killed && child.exitCode === null && child.signalCode === null;
+      return isRunning ? checkSignals(console, options).finally(stop) : stop();
+    }
+
     const ready = new Promise<Cluster>((resolve) => {
       createInterface(child.stdout).on('line', (line) => {
         const { event, url, console } = JSON.parse(line) as Record<'event' | 'url' | 'console', string>;
-        if (event === 'ready') resolve(new Cluster(url, console, stop, () => logs));
+        if (event === 'ready') resolve(new Cluster(url, console, () => checkAndStop(console), () => logs));
       });
     });
     const cluster = await Promise.race([ready, closed]);

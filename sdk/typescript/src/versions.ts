@@ -1,6 +1,7 @@
 // Versions of values and messages, and their migration.
 import type { Codec } from './codecs.js';
 import { FunkError } from './error.js';
+import type { Stored } from './protocol.js';
 
 /** The version of a value or message, and the migration of older ones. */
 export interface Versioning<T> {
@@ -15,6 +16,23 @@ const PREFIX = /^funk:v([1-9]\d{0,9})\n/;
 const MAX_PREFIX_BYTES = 17;
 const MAX_VERSION = 2 ** 32 - 1;
 
+export function checkVersion(subject: string, version: number): number {
+  if (Number.isInteger(version) && version >= 1 && version <= MAX_VERSION) return version;
+  throw new TypeError(`the version of ${subject} must be an integer from 1, not ${version}`);
+}
+
+export function withVersion(version: number, content: Stored): Stored {
+  const prefix = `funk:v${version}\n`;
+  return typeof content === 'string' ? prefix + content : Buffer.concat([Buffer.from(prefix), content]);
+}
+
+/** Reverses `withVersion`. Returns `undefined` if there is no prefix. */
+export function splitVersion(stored: Stored): { version: number; content: Stored } | undefined {
+  const found = PREFIX.exec(typeof stored === 'string' ? stored : String.fromCharCode(...stored.subarray(0, MAX_PREFIX_BYTES)));
+  if (!found) return undefined;
+  return { version: Number(found[1]), content: typeof stored === 'string' ? stored.slice(found[0].length) : stored.subarray(found[0].length) };
+}
+
 export class Versions<T> {
   readonly current: number;
 
@@ -23,10 +41,7 @@ export class Versions<T> {
     private readonly subject: string,
     private readonly options: Versioning<T> = {},
   ) {
-    this.current = options.version ?? 1;
-    if (!Number.isInteger(this.current) || this.current < 1 || this.current > MAX_VERSION) {
-      throw new TypeError(`the version of ${subject} must be an integer from 1, not ${this.current}`);
-    }
+    this.current = checkVersion(subject, options.version ?? 1);
     if (this.current > 1 && !options.migrate) throw new TypeError(`${subject} has version ${this.current}, so it needs migrate(version, old)`);
   }
 
@@ -43,19 +58,17 @@ export class Versions<T> {
 
   /** The codec, with the version before its bytes. */
   around(codec: Codec<T>): Codec<T> {
-    const head = (stored: string | Uint8Array) => PREFIX.exec(typeof stored === 'string' ? stored : String.fromCharCode(...stored.subarray(0, MAX_PREFIX_BYTES)));
     return {
       encode: (value) => {
         const stored = codec.encode(value);
-        if (this.current === 1 && head(stored)) throw new TypeError('value cannot be stored: its bytes begin with funk:v, which marks a version');
-        const prefix = this.current === 1 ? '' : `funk:v${this.current}\n`;
-        return typeof stored === 'string' ? prefix + stored : Buffer.concat([Buffer.from(prefix), stored]);
+        if (this.current > 1) return withVersion(this.current, stored);
+        if (splitVersion(stored)) throw new TypeError('value cannot be stored: its bytes begin with funk:v, which marks a version');
+        return typeof stored === 'string' ? stored : Buffer.from(stored);
       },
       decode: (stored) => {
-        const [prefix = '', version = 1] = head(stored) ?? [];
+        const { version, content } = splitVersion(stored) ?? { version: 1, content: stored };
         // A copy, so that a change of the result does not change what the session has cached.
-        const content = typeof stored === 'string' ? stored.slice(prefix.length) : new Uint8Array(stored.subarray(prefix.length));
-        return this.read(Number(version), () => codec.decode(content));
+        return this.read(version, () => codec.decode(typeof content === 'string' ? content : new Uint8Array(content)));
       },
     };
   }

@@ -4,7 +4,7 @@ import type { IncomingMessage } from 'node:http';
 import { serve } from '@hono/node-server';
 import type { Express, Request, Response } from 'express';
 import type { FastifyInstance, FastifyRequest } from 'fastify';
-import { attach, attachFetch, FunkError, Kind, message, type Entity } from 'funk-cluster';
+import { attach, attachFetch, FunkError, Kind, message, type Entity, type Job } from 'funk-cluster';
 import type { Context, Hono } from 'hono';
 
 type Cart = { items: string[] };
@@ -16,7 +16,7 @@ interface Warehouse {
   release(id: string, hold: number): Promise<void>;
 }
 
-const orders = new Kind<Order>('order');
+const orders = new Kind<Order>('order', { strictJobs: true });
 const stock = new Kind<number>('stock');
 const rooms = new Kind('room');
 const carts = new Kind<Cart>('cart');
@@ -67,6 +67,62 @@ export async function steps(warehouse: Warehouse, order: Entity<Order>, paid: bo
   });
   order.startJob('fulfil');
   await order.signalJob('fulfil', 'payment', paid);
+}
+
+declare class RateLimited extends Error {
+  seconds: number;
+}
+declare function charge(id: string, signal: AbortSignal): Promise<string>;
+declare function priceInCents(): Promise<number>;
+
+export async function tries(job: Job<Order>) {
+  const receipt = await job.step('charge', (id, signal) => charge(id, signal), {
+    attempts: 5,
+    timeout: 30,
+    retry: (error, tryNumber) => (error instanceof RateLimited ? error.seconds : tryNumber < 3),
+  });
+  const winner = await job.race('turn', { signals: ['stop'], steps: { charge: { action: charge, attempts: 3, timeout: 30 } } });
+  return [receipt, winner];
+}
+
+export async function keptJobs(order: Entity<Order>) {
+  orders.onJobFailed((job) => job.keepSteps());
+  await order.resumeJob('fulfil');
+}
+
+export function versionsOfJobs() {
+  orders.job('quote', async (job) => {
+    const cents = await job.step('price', priceInCents, { migrate: (version, euros: number) => 100 * euros });
+    if (job.version >= 2) await job.waitFor('approval');
+    job.setResult(cents);
+  }, { version: 2 });
+}
+
+// patterns.mjs runs the next two.
+export function payments(refund: (sale: Entity, payment: string) => void) {
+  const sales = new Kind('sale', { strictJobs: true });
+  const Paid = message<string>('Paid');
+
+  sales.on(Paid, async (sale, payment) => {
+    const payments = sale.map('payments');
+    if (await payments.get(payment)) return;
+    payments.put(payment, true);
+    if (!(await sale.signalJob('checkout', 'paid', payment))) refund(sale, payment);
+  });
+  sales.onUnread<string>((sale, { name, value }) => {
+    if (name === 'paid') refund(sale, value);
+  });
+}
+
+export function awaiting(app: Express, chats: Kind) {
+  const Ask = message('Ask');
+  chats.on(Ask, (chat) => chat.startJob('answer'));
+
+  app.post('/ask', async (request, response) => {
+    const key = String(request.query.chat);
+    await chats.call(key, Ask(), { idempotencyKey: request.get('idempotency-key') });
+    response.json(await chats.jobResult(key, 'answer', { timeout: 60 }));
+  });
 }
 
 export async function queries() {

@@ -93,6 +93,14 @@ orders.timer('unpaid', (entity) => entity.step('a', () => 1));
 expect<number>(await job.step('a', async (id) => id));
 // @ts-expect-error: the codec is for another result
 await job.step('a', () => 1, text);
+// @ts-expect-error: only a step with a timeout gets a signal
+await job.step('a', (id: string, signal: AbortSignal) => signal.aborted);
+// @ts-expect-error: the migration returns another type
+await job.step('a', () => 1, { migrate: () => 'one' });
+// @ts-expect-error: neither a decision nor a delay
+await job.step('a', () => 1, { retry: () => 'later' });
+// @ts-expect-error: the step of a race has no action
+await job.race('a', { steps: { first: { timeout: 1 } } });
 // @ts-expect-error: not an order
 await job.updateOnce('a', (entity) => entity.set(1));
 // @ts-expect-error: it may have timed out

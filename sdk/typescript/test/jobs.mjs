@@ -1,0 +1,25 @@
+// The program of jobs.test.mjs. /KIND/KEY calls methods of an entity in one transaction, and responds with their results.
+import express from 'express';
+import { attach, JobFailed } from 'funk-cluster';
+import { ask, chats, Paid, sales } from './patterns.mjs';
+import { guarded, lenient, trials } from './tries.mjs';
+
+const kinds = [trials, guarded, lenient, sales, chats];
+const app = express().use(express.json({ strict: false }));
+app.post('/ask', ask);
+app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));
+for (const kind of kinds) {
+  app.post(`/${kind.name}/:key`, kind.nodeHandler('key', async (entity, request, response) => {
+    const results = [];
+    for (const [method, ...parameters] of request.body) results.push(await entity[method](...parameters));
+    response.json(results);
+  }));
+  app.get(`/${kind.name}/:key/notes`, kind.nodeHandler('key', async (entity, request, response) => {
+    response.json((await entity.log('notes').last(100)).map(({ value }) => value));
+  }));
+  app.get(`/result/${kind.name}`, async ({ query: { key, job } }, response) => {
+    const outcome = kind.jobResult(key, job, { timeout: 20 }).catch((error) => (error instanceof JobFailed ? { failed: error.message } : Promise.reject(error)));
+    response.json((await outcome) ?? null);
+  });
+}
+attach(app.listen(process.env.PORT, '127.0.0.1'), kinds);

@@ -1,0 +1,174 @@
+// Tries, kept jobs, unread signals, versions and the manual's patterns, behind the real proxy.
+import assert from 'node:assert/strict';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { after, test } from 'node:test';
+import { Kind } from 'funk-cluster';
+import { Cluster } from 'funk-cluster/testing';
+import { startCluster, until } from './cluster.mjs';
+
+const folder = mkdtempSync(join(tmpdir(), 'funk-version-'));
+after(() => rmSync(folder, { recursive: true }));
+process.env.VERSION_FILE = join(folder, 'version');
+writeFileSync(process.env.VERSION_FILE, '1');
+const cluster = await startCluster('jobs.mjs', []);
+const { client } = cluster;
+
+let lastKey = 0;
+
+/** An entity with a new key. */
+function create(kind) {
+  const key = String(++lastKey);
+  const entity = {
+    key,
+    /** Each call is the name of a method and its parameters. */
+    transact: (...calls) => client.post(`/${kind}/${key}`, calls),
+    start: (job) => entity.transact(['startJob', job, { attempts: 1 }]),
+    signal: async (job, name, value) => assert.deepEqual(await entity.transact(['signalJob', job, name, value]), [true]),
+    result: (job) => client.get(`/result/${kind}?key=${key}&job=${job}`),
+    run: (job) => entity.start(job).then(() => entity.result(job)),
+    /** Waits until there are so many. */
+    notes: (count = 0) => until(() => client.get(`/${kind}/${key}/notes`).then((notes) => notes.length >= count && notes)),
+  };
+  return entity;
+}
+
+test('parallel steps commit only their last try', async () => {
+  const trial = create('trial');
+  assert.deepEqual(await trial.run('credit'), [[3, 3], 1, 1, 6, ['a 3', 'b 3']]);
+  assert.deepEqual((await trial.notes()).sort(), ['a 3', 'b 3']);
+});
+
+test('a try continues after its own rollback, and its own commit is final', async () => {
+  const trial = create('trial');
+  assert.deepEqual([await trial.run('commit'), await trial.notes()], [null, ['committed']]);
+});
+
+test('a try that has read an outdated value fails, and loses no update', async () => {
+  assert.deepEqual(await create('trial').run('conflict'), [11, [true, 1], 'committed']);
+});
+
+test('a try that times out or loses a race changes nothing', async () => {
+  const trial = create('trial');
+  assert.deepEqual([await trial.run('hang'), await trial.notes()], [['timeout', 410], []]);
+});
+
+test('a read of another branch does not disable the timeout of a race', async () => {
+  assert.equal(await create('trial').run('locked'), 'timeout');
+});
+
+test('the steps of a race have their own retries', async () => {
+  assert.deepEqual(await create('trial').run('race'), { name: 'eager', value: 3 });
+});
+
+test('a retry and a signal arrive while another step runs', async () => {
+  const trial = create('trial');
+  await trial.start('beside');
+  assert.deepEqual(await trial.notes(1), ['flaky 3']);
+  await trial.signal('beside', 'go', 'signal');
+  assert.equal(await trial.result('beside'), 'signal');
+});
+
+test('retry gets the original error, and only a strict job gets its stored copy at once', async () => {
+  const seen = [true, [10_000, 1], [10_000, 2]];
+  assert.deepEqual(await create('lenient').run('classify'), [...seen, 10_000]);
+  const strict = await create('trial').run('classify');
+  assert.match(strict.pop(), /the property details .* classify the error inside the step/);
+  assert.deepEqual(strict, seen);
+});
+
+test('a job gives up even if the stored copy has lost that cause', async () => {
+  assert.deepEqual(await create('trial').run('large-cause'), { failed: 'no card' });
+});
+
+test('a plain action gets only its id, and what it leaves running loses the entity only in a strict kind', async () => {
+  assert.deepEqual([await create('lenient').run('leftover'), await create('trial').run('leftover')], [[1, 1], [1, 410]]);
+});
+
+for (const [kind, job, failures] of [['trial', 'ship', 1], ['guarded', 'ship', 1], ['guarded', 'give-up', 2]]) {
+  test(`a resumed job repeats no stored step, and keeps its ids: ${kind} ${job}`, async () => {
+    const entity = create(kind);
+    await entity.start(job);
+    for (let count = 0; count < failures; count++) {
+      assert.match((await entity.result(job)).failed, /busy|no carrier/);
+      assert.deepEqual(await entity.transact(['resumeJob', job], ['resumeJob', job]), [true, false]);
+    }
+    const runs = await entity.result(job);
+    assert.deepEqual(runs.map(([name, number]) => `${name} ${number}`), ['charge 1', 'ship 1', 'ship 2', 'ship 3']);
+    assert.equal(new Set(runs.map(([, , id]) => id)).size, 2);
+  });
+}
+
+test('a job that gives up is not kept without a handler', async () => {
+  const trial = create('trial');
+  assert.deepEqual([await trial.run('give-up'), await trial.transact(['resumeJob', 'give-up'])], [{ failed: 'no carrier' }, [false]]);
+});
+
+async function leaveUnread(kind) {
+  const entity = create(kind);
+  await entity.transact(['startJob', 'deaf'], ['sendEvent', 'deaf', 'item', 1], ['signalJob', 'deaf', 'other', 2], ['signalJob', 'deaf', 'go', true]);
+  await entity.result('deaf');
+  return entity;
+}
+
+test('unread signals are handed back', async () => {
+  const entity = await leaveUnread('guarded');
+  assert.deepEqual((await entity.notes(2)).sort(), ['deaf item 1', 'deaf other 2']);
+  assert.deepEqual(await entity.transact(['takeUnreadSignals', 'deaf']), [[]]);
+});
+
+test('an unread signal of a strict kind fails the test', async () => {
+  const trial = await leaveUnread('trial');
+  Object.assign(process.env, { FUNK_URL: cluster.url, FUNK_CONSOLE: cluster.console });
+  await assert.rejects(Cluster.attach().stop(), /left signals unread[^]*"deaf"/);
+  // Otherwise the end of this file fails too.
+  await trial.transact(['takeUnreadSignals', 'deaf']);
+});
+
+test('a wrong version fails at once', () => assert.throws(() => new Kind('wrong').job('job', () => {}, { version: 0 }), /version of the job/));
+
+// Each of these runs up to its `yield` before the restart, and continues after it.
+const acrossRestart = {
+  async *'each payment ends as one sale or one refund'() {
+    const [prompt, late] = [create('sale'), create('sale')];
+    const pay = async (id) => Promise.all([prompt, late].map(({ key }) => client.post('/webhook', [key, id])));
+    for (const sale of [prompt, late]) await sale.start('checkout');
+    await cluster.skipWait('sale', late.key, 'checkout', 'outcome');
+    await late.notes(1);
+    await pay('first');
+    yield;
+    await pay('first');
+    await cluster.skipWait('sale', late.key, 'checkout', 'release');
+    assert.deepEqual([await prompt.notes(1), await late.notes(2)], [['sold first'], ['timed out', 'refunded first']]);
+    await prompt.result('checkout');
+    for (const id of ['first', 'second']) await pay(id);
+    assert.deepEqual([await prompt.notes(), await late.notes()], [['sold first', 'refunded second'], ['timed out', 'refunded first', 'refunded second']]);
+  },
+  async *'a request gets the result of the job that it has started once'() {
+    const chat = create('chat');
+    const answer = client.post(`/ask?chat=${chat.key}`);
+    await chat.notes(1);
+    yield;
+    await chat.signal('answer', 'model', 'hello');
+    assert.deepEqual([await answer, await chat.notes()], ['hello', ['asked']]);
+  },
+  async *'a job knows the version under which it began, and its older results are migrated'() {
+    const [older, newer] = [create('chat'), create('chat')];
+    await older.start('quote');
+    await older.notes(1);
+    writeFileSync(process.env.VERSION_FILE, '2');
+    yield;
+    await newer.start('quote');
+    await newer.notes(1);
+    for (const chat of [older, newer]) await chat.signal('quote', 'accept', true);
+    assert.deepEqual([await older.result('quote'), await newer.result('quote')], [[1, 300, 300], [2, 300, 300]]);
+  },
+};
+
+test('through a restart', async (t) => {
+  const running = Object.entries(acrossRestart).map(([name, begin]) => [name, begin()]);
+  await Promise.all(running.map(([, halves]) => halves.next()));
+  await cluster.restart();
+  for (const [name, halves] of running) await t.test(name, () => halves.next());
+});
