@@ -23,7 +23,7 @@ SOURCES = {
         "cluster/examples/tutorial.rs",
         "cli/examples/shortest.rs",
     ],
-    "python": ["sdk/python/tests/manual.py"],
+    "python": ["sdk/python/tests/manual.py", "sdk/python/tests/apps/patterns.py"],
     "ts": ["sdk/typescript/test/manual.ts"],
 }
 ALIASES = {"rs": "rust", "py": "python", "typescript": "ts", "javascript": "ts", "js": "ts"}

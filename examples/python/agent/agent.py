@@ -26,7 +26,7 @@ class Turn:
     answer: list[str] = field(default_factory=list)
 
 
-chats = Kind("chat", Turn)
+chats = Kind("chat", Turn, strict_jobs=True)
 Chat = Annotated[AsyncEntity[Turn], chats.keyed_by("name")]
 app = FastAPI()
 install(app, [chats])

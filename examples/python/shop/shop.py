@@ -66,7 +66,8 @@ class Shipped:
     order: str
 
 
-users, carts, stock, orders = Kind("user", User), Kind("cart", Cart), Kind("stock", int), Kind("order", Order)
+users, carts, stock = Kind("user", User), Kind("cart", Cart), Kind("stock", int)
+orders = Kind("order", Order, strict_jobs=True)
 by_status = orders.index("status", lambda order: [order.status])
 app = FastAPI()
 install(app, [users, carts, stock, orders])

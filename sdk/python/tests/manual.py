@@ -6,7 +6,7 @@ from typing import Annotated, Protocol
 
 import httpx2 as httpx
 from fastapi import Depends, FastAPI, Request, WebSocket
-from funk_cluster import AsyncJob, Call, ChangePage, FunkError, Kind, Rejection
+from funk_cluster import AsyncJob, Call, ChangePage, FunkError, Kind, Rejection, Step
 from funk_cluster.fastapi import AsyncEntity
 from funk_cluster.langgraph import FunkSaver
 from langchain_core.messages import HumanMessage
@@ -47,7 +47,7 @@ class SearchIndex(Protocol):
 
 
 app = FastAPI()
-orders = Kind("order", Order)
+orders = Kind("order", Order, strict_jobs=True)
 stock = Kind("stock", int)
 rooms = Kind("room")
 accounts = Kind("account", Account, version=2, migrate=lambda version, old: {"cents": old["balance"]})
@@ -125,6 +125,37 @@ async def steps(warehouse: Warehouse, order: AsyncEntity[Order], paid: Paid) -> 
 
     order.start_job("fulfil")
     await order.signal_job("fulfil", "payment", paid)
+
+
+async def step_options(job: AsyncJob[Order], warehouse: Warehouse) -> None:
+    def retry(error: Exception, try_number: int) -> bool | float:
+        if not isinstance(error, httpx.HTTPStatusError):
+            return True
+        if error.response.status_code == 429:
+            delay = error.response.headers.get("retry-after", "")
+            return int(delay) if delay.isdecimal() else True
+        return error.response.is_server_error
+
+    await job.step("reserve", warehouse.reserve, Hold, timeout=10, attempts=5, retry=retry)
+
+    await job.race("outcome", signals=["cancel"], steps={"hold": Step(warehouse.reserve, Hold, timeout=10, retry=retry)})
+
+
+def versions(price_in_cents: Callable[[str], int], check_fraud: Callable[[str, int], None]) -> None:
+    @orders.job("quote", version=2)
+    async def quote(job: AsyncJob[Order]) -> None:
+        cents = await job.step("price", price_in_cents, int, migrate=lambda version, euros: 100 * euros)
+        if job.version >= 2:
+            await job.step("check", lambda id: check_fraud(id, cents))
+
+
+async def kept_jobs(order: AsyncEntity[Order], notify: Callable[[str], None]) -> None:
+    @orders.on_job_failed
+    async def failed(job: AsyncJob[Order], reason: str) -> None:
+        await job.step("notify", lambda _: notify(reason))
+        await job.keep_steps()
+
+    await order.resume_job("fulfil")
 
 
 def changes(articles: Kind[Article], index: SearchIndex) -> None:

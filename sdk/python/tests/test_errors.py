@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
+from types import SimpleNamespace
+from typing import Any
 
 import httpx2
 import pytest
@@ -52,3 +54,28 @@ def test_the_status_of_a_response_is_kept_and_the_credentials_of_its_request_are
     assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.status_code == 402
     assert loaded.response.json() == {"code": 7}
     assert b"secret" not in stored
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_retry_after_is_the_only_header_that_is_kept(is_strict: bool) -> None:
+    response = httpx2.Response(429, request=httpx2.Request("GET", "http://127.0.0.1/"), headers={"Retry-After": "7", "set-cookie": "secret"})
+    with pytest.raises(httpx2.HTTPStatusError) as raised:
+        response.raise_for_status()
+    # The error of a nested step is stored twice.
+    loaded = load_error(store_error(load_error(stored := store_error(raised.value), is_strict=is_strict)), is_strict=is_strict)
+    assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.headers["RETRY-AFTER"] == "7"
+    assert (loaded.response.text, b"secret" in stored) == ("", False)
+    with pytest.raises(RuntimeError if is_strict else KeyError):
+        loaded.response.headers["set-cookie"]
+
+
+def test_a_dropped_attribute_is_none_with_a_warning_unless_the_kind_is_strict(caplog: pytest.LogCaptureFixture) -> None:
+    error = OSError("failed")
+    vars(error).update(body="x" * 10_000, reply=SimpleNamespace(code=7, items=[1]))
+    lenient: Any = load_error(store_error(error))
+    strict: Any = load_error(store_error(load_error(store_error(error), is_strict=True)), is_strict=True)
+    assert (lenient.body, lenient.reply.items, strict.reply.code, str(strict)) == (None, None, 7, "failed")
+    assert [message.split()[2] for message in caplog.messages] == ["'body'", "'items'"]
+    for owner, name in [(strict, "body"), (strict.reply, "items")]:
+        with pytest.raises(RuntimeError, match="classify the error inside the step"):
+            getattr(owner, name, None)

@@ -76,7 +76,6 @@ def test_a_job_that_catches_everything_still_waits(key: str, form: str, how: str
         ("give-up", None, ": sold out: 100%"),
         ("error", 2, "ConnectionError: attempt 2"),
         ("caught", 1, ": went on"),
-        ("overlap", 1, "steps that overlap cannot change the entity"),
         ("twice", 1, "reserve"),
         ("untyped", 1, "(Hold) would read back as dict"),
     ],

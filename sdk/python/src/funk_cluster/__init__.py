@@ -13,14 +13,16 @@ from ._changes import Change, ChangePage
 from ._client import AsyncClient, Client
 from ._collections import AsyncLog, AsyncMap, Entry, Log, LogEnded, LogTrimmed, Map
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
-from ._errors import GiveUp, JobFailed
+from ._errors import GiveUp, JobFailed, StepConflict, StepTimeout
 from ._job import AsyncJob, Job, Winner
 from ._kind import Kind
 from ._messages import Call, message
 from ._query import Found, Index, Page, QueryError
 from ._rejections import Rejection
+from ._steps import Step
 from ._terms import Term
 from ._times import check_cron, check_cron_sync
+from ._unread import UnreadSignal
 from ._wire import FunkError
 
 __all__ = [
@@ -52,7 +54,11 @@ __all__ = [
     "QueryError",
     "Rejection",
     "Snapshot",
+    "Step",
+    "StepConflict",
+    "StepTimeout",
     "Term",
+    "UnreadSignal",
     "Winner",
     "check_cron",
     "check_cron_sync",

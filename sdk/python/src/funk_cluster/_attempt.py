@@ -1,159 +1,87 @@
-"""One attempt of a job: its steps and waits, which may run at once, and how it ends.
-
-The logic is written once, as coroutines. For a `def` handler they block instead of suspending, so `complete` can run them in any thread.
-"""
+"""One attempt of a job: its steps and waits, which may run at once, and how it ends."""
 
 import asyncio
-import inspect
 import json
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
-from typing import Any, NoReturn
+from contextlib import contextmanager, nullcontext
+from typing import Any, Literal, NoReturn
 
 from . import _running, _wire
+from ._branches import Branches, beside, complete, nested_operations, pause, retrieve, settle, shielded
 from ._codec import Codec, load
-from ._errors import CutOff, GiveUp, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._due import WAIT, Due
+from ._errors import CutOff, GiveUp, StepConflict, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._mutex import Mutex
 from ._replay import Replay
+from ._schema import Migrate
 from ._session import Session, Suspended
-from ._tasks import start_thread
-from ._wire import EXCUSED, FunkError, Pause, Steps, T, body_of, named, operation, query
+from ._steps import NO_OPTIONS, Options, Step, in_version, with_version
+from ._tasks import logger, start_thread
+from ._tries import CONFLICT, Try
+from ._wire import EXCUSED, FunkError, Steps, T, body_of, named, operation, query
 
 Reply = dict[str, Any]
 Action = Callable[[str], Any]
 
 NOT_STORED, WAITING, FAILED, TIMED_OUT, PENDING = 201, 202, 203, 204, 205
 MAX_RESULT_BYTES = 512 << 10
-# In seconds: how often a wait asks for its outcome while steps run, and how long a branch may take from one step to the next.
+# In seconds: how often a pending operation checks what nothing reports, such as its outcome behind a proxy without tries.
 POLL_INTERVAL = 0.1
-SETTLING_TIME = 0.002
 # For so long a wait in a task of its own keeps the attempt running, because another branch may be on its way to a step.
 BRANCH_TIME = 2
 # How long a step waits to be cancelled as it was in an earlier attempt.
 CUT_OFF_TIME = 10
-# A result needs several turns of the event loop to pass through nested tasks.
-SETTLING_TURNS = 20
-
-# The turn that the running code holds, and in the action of a step, one item for each operation that this awaits.
-_turn: ContextVar[object] = ContextVar("funk_turn", default=None)
-_nested: ContextVar[list[None] | None] = ContextVar("funk_nested", default=None)
 
 
 class NotYet(Exception):
     """With this an action asks to run again, although nothing has failed."""
 
 
-def complete(work: Coroutine[Any, Any, T]) -> T:
-    try:
-        work.send(None)
-    except StopIteration as stop:
-        result: T = stop.value
-        return result
-    raise AssertionError("only tasks suspend")
-
-
-def _retrieve(task: Any) -> None:
-    """Keeps asyncio from logging the exception of a task that nobody awaits any more."""
-    if not task.cancelled():
-        task.exception()
-
-
-def _pause(seconds: float, until: Future[Any] | None = None) -> Steps[None]:
-    yield Pause(seconds, until)
+def needs_tries(feature: str) -> FunkError:
+    return FunkError(EXCUSED, f"{feature} needs `funk proxy` 0.1.4 or later on all nodes")
 
 
 class Attempt:
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, version: int = 1) -> None:
+        session.has_branches = True
         self._session = session
+        # The version of the job in this program.
+        self._version = version
+        self._is_strict = bool(session.kind and session.kind._has_strict_jobs)
+        self._branches = Branches()
+        # Guards the names of the steps and of the wait that have begun and not ended.
         self._lock = threading.RLock()
-        # Completed when one of the following fields changes. It exists only while a branch may wait for that.
-        self._changed: Future[None] | None = None
-        # The steps and waits that have begun and not ended, and how many of them are pending.
-        self._open = self._pending = 0
         self._steps: set[str] = set()
         self._wait: str | None = None
-        # Who has the transaction for itself. Not fair, so that a step whose action awaits nothing overlaps no other.
-        self._transaction = Mutex(is_fair=False)
-        # Steps ask for their retries one at a time. Otherwise, of many steps some would always be asking, and the attempt could not end.
-        self._asking = Mutex(is_fair=True)
-        # The steps whose actions are running.
-        self._running: set[str] = set()
-        # The steps that have lost a race but still run. The job has the transaction again, so their outcomes are dropped.
-        self._lost: set[str] = set()
+        # Only one of the steps that back off watches the attempt. Otherwise each change would wake them all.
+        self._watching = Mutex(is_fair=True)
+        self._due = Due(session, self._wake)
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
-        # When each of the errors occurred that are about to be raised. The future completes once its error is the earliest.
-        self._raising: dict[Future[None], float] = {}
+        # The steps whose last exception is that of an earlier attempt.
+        self._replayed_errors: set[str] = set()
         # The steps whose cancellation needs no record: those of a race, and those that have an error.
         self._recorded: set[str] = set()
         self._replay = Replay()
-        self._turns = 0
         self._task: object = None
         self._has_returned = False
-        self._active_at = time.monotonic()
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
 
-    def _notify(self, opened: int = 0, pending: int = 0) -> None:
-        with self._lock:
-            self._open += opened
-            if opened:
-                self._active_at = time.monotonic()
-            self._pending += pending
-            changed, self._changed = self._changed, None
-        if changed:
-            changed.set_result(None)
+    def _wake(self, steps: Iterable[str]) -> None:
+        self._watching.wake(steps)
+        self._branches.notify()
 
-    def _next_change(self) -> Future[None]:
-        with self._lock:
-            self._changed = self._changed or Future()
-            return self._changed
-
-    async def beside(self, steps: Steps[T]) -> T:
-        """Runs what is no part of the transaction."""
-        return await _wire.arun(steps) if _wire.is_in_event_loop() else _wire.run(steps)
-
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        if condition():
-            return
-        while (changed := self._next_change()) and not condition():
-            await self.beside(_pause(60, changed))
-
-    async def _run(self, steps: Steps[T]) -> T:
-        if not _wire.is_in_event_loop():
-            return self._session.run(steps)
-        # A branch that is cancelled must not fail the transaction of the others.
-        task = asyncio.ensure_future(self._session.arun(steps))
-        task.add_done_callback(_retrieve)
-        return await asyncio.shield(task)
-
-    def _has_turn(self) -> bool:
-        return (own := _turn.get()) is not None and own is self._transaction.holder
-
-    @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        """Keeps other branches from ending the transaction."""
-        if self._has_turn():
-            yield
-            return
-        token = _turn.set(own := object())
-        try:
-            await self.beside(self._transaction.acquire(own))
-            yield
-        finally:
-            _turn.reset(token)
-            self._turns += 1
-            self._transaction.release(own)
-            self._notify()
+    async def _run(self, session: Session, steps: Steps[T]) -> T:
+        return await session.arun(steps) if _wire.is_in_event_loop() else session.run(steps)
 
     def abort(self, error: BaseException) -> NoReturn:
         """Ends the attempt. A job that caught this error would continue as if a step had failed, or a wait were over."""
         self.error = self.error or error
-        self._notify()
+        self._branches.notify()
         raise Suspended from error
 
     @contextmanager
@@ -163,32 +91,68 @@ class Attempt:
         except Exception as error:
             self.abort(error)
 
-    def _check_alone(self, others: int) -> None:
-        """All steps share one transaction, so one would commit or discard what another has changed so far."""
-        if others and self._session.has_changes():
-            text = "steps that overlap cannot change the entity; use update_once(), and not inside a step"
-            self._session.failure = FunkError(500, text)
-            raise self._session.failure
+    def _is_abandoned(self, lost: Future[None] | None = None) -> bool:
+        """Whether the running code belongs to a try that has ended, or to a step that has lost its race."""
+        own = self._session.current
+        return (isinstance(own, Try) and own.has_ended) or (lost is not None and lost.done())
 
-    async def _commit(self, method: str, path: str, body: bytes = b"", *, others: int | None = None) -> Reply:
-        async with self.turn():
+    def _check_wanted(self, lost: Future[None] | None = None) -> None:
+        """Stops abandoned code, and leaves the attempt alone."""
+        if isinstance(own := self._session.current, Try):
+            own.check_running()
+        if lost is not None and lost.done():
+            raise asyncio.CancelledError
+
+    def _check_separable(self, own: Session) -> None:
+        """Precedes the end of a transaction. A proxy without tries has only one, so this would also end those of other tries."""
+        if self._session.has_tries:
+            return
+        others = [other for other in self._session.tries.copy() if other is not own and other.is_locked]
+        if any(other.has_sent_writes for other in others) or (isinstance(own, Try) and own.has_lost_lock and own.has_changes()):
+            self._session.failure = needs_tries("reading and changing the entity in parallel steps")
+            self.abort(self._session.failure)
+        for other in others:
+            other.has_lost_lock = True
+
+    async def _send(self, own: Session, steps: Steps[T]) -> T:
+        """Runs steps that end the transaction of `own`."""
+        async with self._branches.turn():
             with self._or_abort():
-                self._check_alone(len(self._running) if others is None else others)
-                return await self._run(self._session.commit_with(operation(method, path, body)))
+                self._check_separable(own)
+                return await self._run(own, steps)
 
-    def encode(self, name: str, model: Any, result: object) -> bytes:
+    async def _commit(self, method: str, path: str, body: bytes = b"", *, is_repeated: bool = False) -> Reply:
+        """Ends the transaction of the running code."""
+        own = self._session.current
+        async with self._branches.turn():
+            try:
+                self._check_separable(own)
+                return await self._run(own, own.commit_with(operation(method, path, body), is_repeated=is_repeated))
+            except Exception as error:
+                self._check_wanted()
+                self.abort(error)
+
+    async def end(self, how: Literal["commit", "rollback"]) -> None:
+        own = self._session.current
+        async with self._branches.turn():
+            self._check_wanted()
+            self._check_separable(own)
+            await self._run(own, own.end(how))
+
+    def encode(self, name: str, model: Any, result: object, *, has_version: bool = False) -> bytes:
         """A retry would only repeat the action, so a result that cannot be stored ends the job."""
         try:
             data = Codec().encode(model, result, is_strict=True)
+            data = with_version(self._version, data) if has_version else data
             if len(data) > MAX_RESULT_BYTES:
                 raise ValueError(f"it has {len(data)} bytes; at most {MAX_RESULT_BYTES} are allowed")
         except Exception as error:
             self.abort(GiveUp(f"the result of {name!r} cannot be stored: {error}"))
         return data
 
-    def decode(self, model: Any, data: bytes) -> Any:
+    def decode(self, model: Any, data: bytes, *, has_version: bool = False, migrate: Migrate | None = None) -> Any:
         try:
-            return load(model, data)
+            return load(model, in_version(self._version, data, model, migrate) if has_version else data)
         except Exception:
             # Only now, because entering these takes longer than replaying a step.
             with self._or_abort(), self._session.reading():
@@ -204,78 +168,91 @@ class Attempt:
         if not self._session.has_workflows:
             self.abort(FunkError(EXCUSED, "this needs `funk proxy` 0.1.3 or later on all nodes"))
 
+    def require_tries(self, feature: str) -> None:
+        if not self._session.has_tries:
+            self.abort(needs_tries(feature))
+
     @contextmanager
     def _opened(self) -> Iterator[None]:
         self._session.require_current()
+        self._check_wanted()
+        _running.branch_of.set(self._session)
         if self.error:
             raise Suspended
-        # The first operation that a step awaits takes that step's place.
-        siblings = [None] if (nested := _nested.get()) is None else nested
-        self._notify(opened=bool(siblings))
-        siblings.append(None)
-        try:
+        with self._branches.opened():
             yield
-        finally:
-            siblings.pop()
-            self._notify(opened=-bool(siblings))
 
-    async def _idle(self, since: float, is_due: Callable[[], bool] = bool) -> None:
-        """Returns when a pending operation should ask again. Ends the attempt if all are pending."""
+    async def _idle(self, name: str, since: float, is_due: Callable[[], bool] = bool, lost: Future[None] | None = None) -> None:
+        """Returns when the pending step or wait should ask again. Ends the attempt if all are pending."""
+        session, due = self._session, self._due
         is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._task
 
         def is_idle() -> bool:
-            if is_branch and not self._has_returned and time.monotonic() < self._active_at + BRANCH_TIME:
+            if is_branch and not self._has_returned and time.monotonic() < self._branches.active_at + BRANCH_TIME:
                 return False
-            return self._pending >= self._open and not is_due() and not self._session.is_busy
+            return self._branches.are_all_pending and not is_due() and not session.is_busy
 
-        self._notify(pending=1)
+        def may_ask() -> bool:
+            """Asking must not commit half of another branch's transaction."""
+            return not any(own.is_locked for own in [session.current, *(() if session.has_tries else session.tries)])
+
+        self._branches.notify(pending=1)
         try:
-            deadline = since + POLL_INTERVAL
-            while not (self.error or self._session.is_waiting):
-                changed = self._next_change()
-                if is_idle():
-                    await self._settle()
-                    if is_idle() and not self.error:
-                        async with self.turn():
-                            # The handler's last changes belong to the job's end, and the next attempt makes them again.
-                            if self._has_returned:
-                                await self._run(self._session.end("rollback"))
-                            await self._commit("POST", "/suspend", others=0)
-                            self._session.is_waiting = True
-                # Asking would commit the transaction of another branch.
-                elif (is_due() or time.monotonic() >= deadline) and not self._session.is_in_transaction:
+            while (changed := self._branches.next_change()) and not (self.error or session.is_waiting):
+                self._check_wanted(lost)
+                if name in due.names and may_ask():
                     return
-                elif is_due() and not self._running:
+                if is_idle():
+                    await settle()
+                    await shielded(self._suspend_if(is_idle))
+                elif is_due() and (may_ask() or not session.tries):
+                    return
+                elif due.is_closed and time.monotonic() >= since + POLL_INTERVAL and may_ask():
                     return
                 else:
-                    await self.beside(_pause(POLL_INTERVAL, changed))
+                    due.watch()
+                    is_notified = not (due.is_closed or name in due.names or is_due() or self._branches.are_all_pending)
+                    await pause(60 if is_notified else POLL_INTERVAL, changed)
             raise Suspended
         finally:
-            self._notify(pending=-1)
+            due.names.discard(name)
+            self._branches.notify(pending=-1)
 
-    async def _settle(self) -> None:
-        for _ in range(SETTLING_TURNS * _wire.is_in_event_loop()):
-            await asyncio.sleep(0)
-        await self.beside(_pause(SETTLING_TIME))
+    async def _suspend_if(self, is_idle: Callable[[], bool]) -> None:
+        session = self._session
+        async with self._branches.turn():
+            if not is_idle() or self.error:
+                return
+            # The handler's last changes belong to the job's end, and the next attempt makes them again.
+            if self._has_returned:
+                await self._send(session, session.end("rollback"))
+            await self._send(session, session.commit_with(operation("POST", "/suspend")))
+            session.is_waiting = True
 
-    async def step(self, name: str, action: Action, model: Any, policy: Mapping[str, str] | None = None, *, is_update: bool = False) -> Any:
-        if self._transaction.holder is None and not self.error and self._session.is_settled and (data := self._replay.take_result(name)) is not None:
-            self._active_at = time.monotonic()
-            return self.decode(model, data)
+    async def step(
+        self, name: str, action: Action, model: Any, options: Options = NO_OPTIONS, *, is_update: bool = False, lost: Future[None] | None = None
+    ) -> Any:
+        """In a thread, the future `lost` takes the place of a cancellation."""
+        if self._branches.is_turn_free and not self.error and (data := self._take_replayed(name)) is not None:
+            self._branches.active_at = time.monotonic()
+            return self.decode(model, data, has_version=True, migrate=options.migrate)
         with self._opened():
             with self._or_abort(), self._lock:
                 path = named("steps", name)
                 if name in self._steps:
                     raise FunkError(500, f"the job runs the step {name!r} twice at once; give each its own name")
                 self._replay.check_unused("steps", name)
-                if policy:
+                if options.policy:
                     self.require_workflows()
+                if options.retry:
+                    self.require_tries("`retry`")
                 self._steps.add(name)
+                self._replayed_errors.discard(name)
             try:
-                async with self.turn() if is_update else nullcontext():
-                    data = await self._try(name, path, action, model, policy, is_update)
+                async with self._branches.turn() if is_update else nullcontext():
+                    data = await self._outcome(name, path, action, model, options, lost)
                 self._replay.note_ended("steps", name)
-                return self.decode(model, data)
+                return self.decode(model, data, has_version=True, migrate=options.migrate)
             except (Exception, asyncio.CancelledError) as error:
                 self._raised.pop(name, None)
                 self._raised[name] = error
@@ -284,129 +261,147 @@ class Attempt:
                 raise
             finally:
                 self._steps.remove(name)
-                self._lost.discard(name)
                 self._recorded.discard(name)
 
-    async def _try(self, name: str, path: str, action: Action, model: Any, policy: Mapping[str, str] | None, is_update: bool) -> bytes:
+    def _take_replayed(self, name: str) -> bytes | None:
+        return self._replay.take_result(name) if self._session.current.is_settled else None
+
+    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None) -> bytes:
+        """Tries the step until it has a result, or an error that the job gets."""
         session = self._session
-        begin = path + "?errors=true" * session.has_workflows
-        is_exclusive = is_update and _nested.get() is None
-
-        def others() -> int:
-            return 0 if is_exclusive else len(self._running) - 1
-
-        while True:
-            async with self.turn():
-                # Another branch may have had the turn when this step was called.
-                if session.is_settled and (data := self._replay.take_result(name)) is not None:
-                    return data
-                reply = await self._commit("POST", begin)
-            while reply["status"] == PENDING:
-                reply = await self._ask_again(begin)
-            if reply["status"] != NOT_STORED:
-                break
-            if name in self._lost:
-                raise Suspended
-            self._running.add(name)
-            token = _nested.set([])
-            step_token = _running.step_id.set(step_id := body_of(reply).decode())
-            try:
-                result = action(step_id)
-                result = await result if _wire.is_in_event_loop() and inspect.isawaitable(result) else result
-                if name in self._lost:
-                    raise Suspended
-                data = self.encode(name, model, result)
-            except BaseException as error:
-                if name in self._lost or not await self._fail(name, error, policy, others):
-                    raise
-            else:
-                async with self.turn():
-                    await self._commit("PUT", path, data, others=others())
+        begin = path + "?errors=true" * session.has_workflows + "&tries=true" * session.has_tries
+        async with self._branches.turn():
+            # Another branch may have had the turn when this step was called.
+            if (data := self._take_replayed(name)) is not None:
                 return data
+            reply = await self._commit("POST", begin)
+        while reply["status"] in (PENDING, NOT_STORED):
+            self._check_wanted(lost)
+            if reply["status"] == PENDING:
+                reply = await self._ask_again(name, begin, lost)
+                continue
+            session.tries.add(own := Try(session, name, body_of(reply)))
+            try:
+                data = self.encode(name, model, await self._act(own, action, options.timeout, lost), has_version=True)
+                await self._finish(own, data)
+                return data
+            except Exception as error:
+                failure = await self._fail(own, error, options)
             finally:
-                _nested.reset(token)
-                _running.step_id.reset(step_token)
-                self._running.discard(name)
+                await self._close(own)
+            if failure:
+                raised, at = failure
+                await self._branches.await_earlier_errors(at)
+                raise raised
+            reply = await self._commit("POST", begin, is_repeated=True)
         if reply["status"] == FAILED:
             self._recorded.add(name)
-            raise await self._stored_error(body_of(reply))
+            self._replayed_errors.add(name)
+            raise await self._stored_error(body_of(reply), lost)
         return body_of(reply)
 
-    async def _ask_again(self, path: str) -> Reply:
-        """Asks, after a pause, whether the retry of a step is due."""
-        own, since = object(), time.monotonic()
+    async def _act(self, own: Try, action: Action, timeout: float | None, lost: Future[None] | None) -> Any:
+        nested: list[None] = []
+        token = nested_operations.set(nested)
         try:
-            # The step that is asking may need the turn.
-            if not self._has_turn():
-                self._notify(pending=1)
-                try:
-                    await self.beside(self._asking.acquire(own))
-                finally:
-                    self._notify(pending=-1)
-            await self._idle(since)
-            return await self._commit("POST", path)
+            return await own.run_action(action, timeout, lost)
         finally:
-            self._asking.release(own)
+            nested_operations.reset(token)
+            # An abandoned action may be inside a pending operation.
+            if nested:
+                self._wake(self._steps.copy())
 
-    async def _stored_error(self, stored: bytes) -> Exception:
-        with self._or_abort(), self._session.reading():
-            error, at = load_error(stored), time_of_error(stored)
-        if isinstance(error, CutOff):
-            await self.beside(_pause(CUT_OFF_TIME))
-        else:
-            await self._await_earlier(at)
-        return error
-
-    async def _await_earlier(self, at: float) -> None:
-        """Holds an error back until other branches have got their stored results, and their errors from before this time."""
-        own: Future[None] = Future()
-        with self._lock:
-            self._raising[own] = at
-        try:
-            # Other branches cannot run while an update has the turn.
-            while _turn.get() is None and self._open > 1:
-                if not own.done() and self._earliest_error() is not own:
-                    await self.beside(_pause(60, own))
-                turns = self._turns
-                await self._settle()
-                if turns == self._turns and self._transaction.is_unused and self._earliest_error() is own:
-                    break
-        finally:
-            with self._lock:
-                del self._raising[own]
-                self._turns += 1
-                if (earliest := self._earliest_error()) and not earliest.done():
-                    earliest.set_result(None)
-
-    def _earliest_error(self) -> Future[None] | None:
-        with self._lock:
-            return min(self._raising, key=self._raising.__getitem__, default=None)
-
-    async def _fail(self, name: str, error: BaseException, policy: Mapping[str, str] | None, others: Callable[[], int]) -> bool:
-        """Discards the changes of an action, and reports its error. Returns whether the policy retries the step."""
+    def _shares_transaction(self) -> bool:
+        """Whether the open transaction of the job's own code may have changes of the only running try."""
         session = self._session
-        if session.is_waiting or session.cancelled.is_set() and not isinstance(error, Exception):
-            return False
-        async with self.turn():
-            if session.failure:
-                self.abort(session.failure)
-            with self._or_abort():
-                self._check_alone(others())
-                if not others():
-                    await self._run(session.end("rollback"))
-            if session.is_unreadable(error):
-                self.abort(error)
-            if not (isinstance(error, Exception) and session.has_workflows):
-                return False
-            self._replay.stop()
-            parameters = query(policy) if policy and not reason_to_give_up(error) else ""
+        return len(session.tries) == 1 and (session.is_used_without_context or not session.has_tries)
+
+    async def _finish(self, own: Try, data: bytes) -> None:
+        async with self._branches.turn():
+            reply = await self._send(own, own.finish(operation("PUT", f"/steps/{own.name}", data), takes_along=self._shares_transaction()))
+        if reply["status"] == CONFLICT:
+            raise StepConflict(f"the step {own.name!r} has changed the entity, but what it had read is outdated; use update_once()")
+
+    async def _fail(self, own: Try, error: Exception, options: Options) -> tuple[Exception, float] | None:
+        """Reports the error of a try. Returns what the job gets and when it has occurred, or None if the step is retried."""
+        session = self._session
+        if session.is_waiting:
+            raise Suspended
+        if failure := own.failure or session.failure:
+            self.abort(failure)
+        if session.is_unreadable(error):
+            self.abort(error)
+        own.drop()
+        if not session.has_tries:
+            await self._roll_back(own)
+        if not session.has_workflows:
+            raise error
+        self._replay.stop()
+        with self._or_abort():
+            parameters = options.parameters_after(error, own.number)
             stored = b"" if isinstance(error, NotYet) else store_error(error)
-            if (await self._commit("PUT", f"/steps/{name}/error{parameters}", stored, others=others()))["status"] == PENDING:
-                return True
-        self._recorded.add(name)
-        self._running.discard(name)
-        await self._await_earlier(time_of_error(stored))
-        return False
+        report = operation("PUT", f"/steps/{own.name}/error" + query(parameters).removesuffix("?"), stored)
+        if (await self._send(own, own.report(report)))["status"] == PENDING:
+            return None
+        self._recorded.add(own.name)
+        return self._copy(error, stored) if self._is_strict else error, time_of_error(stored)
+
+    def _copy(self, error: Exception, stored: bytes) -> Exception:
+        """The error as later attempts get it."""
+        copy = load_error(stored, is_strict=True).with_traceback(error.__traceback__)
+        # The limits of a stored error may have dropped a nested `GiveUp`.
+        if reason_to_give_up(error) and not reason_to_give_up(copy):
+            return error
+        # If the copy ends the attempt, so do the errors of the nested steps that have caused it.
+        originals = set(map(id, causes(error)))
+        self._raised.update({name: copy for name, raised in self._raised.copy().items() if id(raised) in originals})
+        return copy
+
+    async def _close(self, own: Try) -> None:
+        """Discards what a try without a result has left."""
+        session = self._session
+        try:
+            if own.has_result:
+                return
+            own.drop()
+            if session.is_waiting or session.cancelled.is_set() or not (own.is_locked or own.is_busy or self._shares_transaction()):
+                return
+            # A further cancellation must not leave the changes to the step's next try.
+            await shielded(self._roll_back(own))
+        finally:
+            own.close()
+
+    async def _roll_back(self, own: Try) -> None:
+        session = self._session
+        async with self._branches.turn():
+            if session.failure:
+                return
+            if own.is_locked or own.is_busy:
+                await self._send(own, own.roll_back())
+            if self._shares_transaction() and (session.is_in_transaction or session.has_callbacks):
+                await self._send(session, session.end("rollback"))
+
+    async def _ask_again(self, name: str, path: str, lost: Future[None] | None) -> Reply:
+        """Asks for the retry of a step, once that may be due."""
+        since = time.monotonic()
+        try:
+            # The step that is watching may need the turn.
+            if not self._branches.has_turn:
+                with self._branches.pending():
+                    await beside(self._watching.acquire(name, unless=lambda: name in self._due.names or self._is_abandoned(lost)))
+            await self._idle(name, since, lost=lost)
+            return await self._commit("POST", path, is_repeated=True)
+        finally:
+            self._watching.release(name)
+
+    async def _stored_error(self, stored: bytes, lost: Future[None] | None) -> Exception:
+        with self._or_abort(), self._session.reading():
+            error, at = load_error(stored, is_strict=self._is_strict), time_of_error(stored)
+        if isinstance(error, CutOff):
+            await pause(CUT_OFF_TIME, lost)
+        else:
+            await self._branches.await_earlier_errors(at)
+        return error
 
     async def wait(self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool) -> Reply:
         """`start` is called if the wait is pending. Its result says when to ask again at once."""
@@ -419,19 +414,19 @@ class Attempt:
                 if self._wait is not None:
                     advice = "use race() for the first of them, or wait for one after the other"
                     raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
-                if self._transaction.holder is None and session.is_settled and (replayed := self._replay.take_wait(resource, name)):
+                if self._branches.is_turn_free and session.current.is_settled and (replayed := self._replay.take_wait(resource, name)):
                     self._replay.note_ended(resource, name)
                     return replayed
                 self._wait = name
             try:
                 # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
-                if session.has_callbacks:
+                if session.current.has_callbacks:
                     await self._commit("POST", "/commit")
                 is_due = None
-                while (reply := await self._commit("POST", path, body))["status"] == PENDING:
-                    await self._idle(time.monotonic(), is_due := is_due or start())
-            except asyncio.CancelledError:
-                # The proxy may have counted an event that this wait has not returned.
+                while (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] == PENDING:
+                    await self._idle(WAIT, time.monotonic(), is_due := is_due or start())
+            except (asyncio.CancelledError, FunkError):
+                # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
                 self._replay.stop()
                 session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
                 raise
@@ -443,22 +438,27 @@ class Attempt:
             self._replay.note_ended(resource, name)
             return reply
 
-    async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Callable[[], Coroutine[Any, Any, Any]]], after: str | None) -> Reply | None:
+    async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner. One that is a step has its result as `value`."""
         self.require_workflows()
         started: dict[str, Any] = {}
+        lost: Future[None] = Future()
+
+        async def run(step: str) -> Any:
+            # `start` has counted the step already.
+            nested_operations.set([])
+            return await self.step(step, *steps[step]._arguments, lost=lost)
 
         def end(task: Any) -> None:
-            _retrieve(task)
-            self._notify(opened=-1)
+            retrieve(task)
+            self._branches.notify(opened=-1)
 
         def start() -> Callable[[], bool]:
-            self._lost -= steps.keys() - self._steps
             self._recorded |= steps.keys()
-            for step, run in steps.items():
+            for step in steps:
                 # Counted from now, because its task or thread may be slow to start.
-                self._notify(opened=1)
-                started[step] = asyncio.create_task(run()) if _wire.is_in_event_loop() else start_thread(complete, run())
+                self._branches.notify(opened=1)
+                started[step] = asyncio.create_task(run(step)) if _wire.is_in_event_loop() else start_thread(complete, run(step))
                 started[step].add_done_callback(end)
             return lambda: any(task.done() for task in started.values())
 
@@ -472,23 +472,34 @@ class Attempt:
             if winner["name"] not in steps:
                 self.abort(FunkError(EXCUSED, f"the step {winner['name']!r} has won the race {name!r}, which no longer has it"))
             if (task := started.get(winner["name"])) is None:
-                return winner | {"value": await steps[winner["name"]]()}
-            await self._until(task.done)
+                return winner | {"value": await self.step(winner["name"], *steps[winner["name"]]._arguments)}
+            await self._branches.until(task.done)
             if self.error:
                 raise Suspended
             return winner | {"value": task.result()}
         finally:
-            if cancelled := [task for task in started.values() if task.cancel()]:
-                await asyncio.wait(cancelled)
-            # A thread cannot be cancelled, so the attempt waits for it before it ends.
-            self._lost |= {step for step, task in started.items() if not task.done()}
-            self._running -= self._lost
+            lost.set_result(None)
+            if losers := {step: task for step, task in started.items() if not task.done()}:
+                for task in losers.values():
+                    task.cancel()
+                self._wake(losers)
+                await self._branches.until(lambda: all(task.done() for task in losers.values()))
 
     async def drained(self) -> None:
-        await self._until(lambda: self._open <= 0)
+        await self._branches.drained()
 
     async def run(self, handler: Awaitable[object], may_give_up: bool) -> None:
         """Returns when the handler and all steps have ended, or the job waits."""
+        try:
+            await self._run_handler(handler)
+            await self.drained()
+        finally:
+            self._due.close()
+        # Once it waits, nothing that the handler does counts.
+        if self.error and not self._session.is_waiting:
+            await self._report(self.error, may_give_up)
+
+    async def _run_handler(self, handler: Awaitable[object]) -> None:
         session = self._session
         self._task = asyncio.current_task()
         try:
@@ -498,26 +509,31 @@ class Attempt:
             raise
         except BaseException as raised:
             self.error = self.error or raised
-            self._notify()
+            self._branches.notify()
             # No running step may commit what the handler has left.
-            async with self.turn():
-                with suppress(FunkError):
-                    self._check_alone(len(self._running))
-        await self.drained()
-        # Once it waits, nothing that the handler does counts.
-        if session.is_waiting or not (error := self.error):
-            return
+            async with self._branches.turn():
+                if session.tries and (session.is_used_without_context or not session.has_tries) and session.has_changes():
+                    session.failure = FunkError(500, "the job has failed while a step shared its changes")
+
+    async def _report(self, error: BaseException, may_give_up: bool) -> None:
+        """Tells the proxy which errors of steps have ended the attempt. Raises the error unless the job gives up."""
+        session = self._session
         reason = reason_to_give_up(error) if may_give_up else None
         unhandled: list[str] = []
-        for name, own in self._raised.items():
+        for name, own in self._raised.copy().items():
             # The branches that the error has cancelled run again with it.
             if any(own is cause for cause in causes(error)) or (unhandled and isinstance(own, asyncio.CancelledError)):
                 unhandled.append(name)
-        if reason or (unhandled and session.has_workflows and not session.cancelled.is_set()):
+        if not (reason or self._is_strict) and (replayed := self._replayed_errors.intersection(unhandled)):
+            advice = "classify the error inside the step, and set strict_jobs=True to find such differences in tests"
+            logger.warning("a job of the kind %s ends with the stored error of the step %r, which it may have handled before; %s", session.kind_name, min(replayed), advice)
+        is_understood = session.has_tries if reason else session.has_workflows and not session.cancelled.is_set()
+        reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if is_understood]
+        if reason:
+            reports.append(operation("POST", "/fail", reason.encode(errors="replace")))
+        if reports:
             await session.arun(session.end("rollback"))
-            if reason:
-                await session.arun(session.commit_with(operation("POST", "/fail", reason.encode(errors="replace"))))
-                return
-            for name in unhandled:
-                await session.arun(session.commit_with(operation("DELETE", f"/steps/{name}/error")))
-        raise error
+        for report in reports:
+            await session.arun(session.commit_with(report))
+        if not reason:
+            raise error

@@ -63,6 +63,6 @@ def _cause(session: "Session") -> dict[str, str] | None:
     """The headers that make the proxy derive the idempotency key, if something identifies the running work when it runs again."""
     if session.has_completed:
         return None
-    if session.caller == "job" and (step := _running.step_id.get()):
-        return {"funk-derive": "true", "funk-step": step}
+    if session.caller == "job" and (step := _running.step_try.get()):
+        return {"funk-derive": "true", "funk-step": step.id}
     return {"funk-derive": "true"} if session.has_cause else None

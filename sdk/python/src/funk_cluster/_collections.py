@@ -10,7 +10,7 @@ from . import _wire
 from ._codec import load
 from ._connections import Request
 from ._schema import Schema
-from ._session import Session
+from ._session import Handle, Session
 from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
 
 # In seconds.
@@ -50,11 +50,11 @@ class Reader:
     follows_entity: bool = True
 
 
-class Collection(Generic[T]):
+class Collection(Handle, Generic[T]):
     _resource: str
 
     def __init__(self, session: Session, name: str, model: type[T], is_snapshot: bool = False, schema: Schema | None = None) -> None:
-        self._session, self._name, self._model, self._is_snapshot = session, name, model, is_snapshot
+        self._origin, self._name, self._model, self._is_snapshot = session, name, model, is_snapshot
         self._schema = schema or Schema(f"a row of {name}")
         self._path = ("/snapshot" if is_snapshot else "") + named(self._resource, name)
 

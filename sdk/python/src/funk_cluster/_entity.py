@@ -15,7 +15,7 @@ from ._kind import DEFAULT_KIND, Kind
 from ._messages import Call, schema_of
 from ._outside import OutsideSession
 from ._schema import Migrate, Schema
-from ._session import Session, initial
+from ._session import Handle, Session, initial
 from ._times import Retries, repetition, retry_policy, seconds
 from ._typing import ModelOf, Sendable, V
 from ._wire import FunkError, Steps, T, body_of, escape, named, new_name, query
@@ -39,11 +39,11 @@ def _receiver(key: Key, kind: Kind | None = None) -> str:
     return escape(kind._key(key) if kind else key_text(key))
 
 
-class View(Generic[V]):
+class View(Handle, Generic[V]):
     _is_snapshot = True
 
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self._origin = session
 
     @property
     def key(self) -> str:
@@ -154,7 +154,10 @@ class BaseEntity(View[V]):
 
     @property
     def cancelled(self) -> threading.Event:
-        """Set when a job is to stop. A thread cannot be cancelled, so a `def` handler checks it, or waits on it."""
+        """Set when a job is to stop. A thread cannot be cancelled, so a `def` handler checks it, or waits on it.
+
+        Inside an action, it is also set when the try times out, or when its thread loses a race.
+        """
         return self._session.cancelled
 
     def after_commit(self, callback: Callable[[], object]) -> None:
@@ -249,7 +252,7 @@ class BaseEntity(View[V]):
         """Starts a job anew. Its handler, or `--job`, runs until it succeeds, so store its input in this transaction.
 
         The delay after a failure doubles from `backoff` (0.1 s) to `max_backoff` (300 s). After `attempts` failures it fails for good.
-        A job that starts itself anew keeps the signals and events that it has not consumed.
+        A job that starts itself anew keeps the signals and events that it has not consumed. A job that is in `on_job_failed` finishes that first.
         """
         self._start_job(name, retry_policy({"attempts": attempts, "backoff": backoff, "max_backoff": max_backoff}))
 
@@ -301,7 +304,14 @@ class BaseEntity(View[V]):
             raise TypeError("None stands for a timeout; send another value, such as True")
         self._session.require_current()
         path = named("jobs", job) + new_name("events" if is_event else "signals", name)
+        if (kind := self._session.kind) and kind._if_unread:
+            path += f"?unread={kind._if_unread}"
         reply = yield from self._session.write_now("POST" if is_event else "PUT", path, Codec().encode(type(value), value, is_strict=True))
+        return bool(reply["status"] != 404)
+
+    def _resume_job(self, name: str) -> Steps[bool]:
+        self._session.require_current()
+        reply = yield from self._session.write_now("POST", named("jobs", name) + "/resume")
         return bool(reply["status"] != 404)
 
     def _take_unread_signals(self, job: str, model: Any) -> Steps[list[tuple[str, Any]]]:
@@ -330,10 +340,18 @@ class Entity(BaseEntity[V], Snapshot[V]):
         """Whether the job has been started and has not ended."""
         return self._session.run(self._has_job(name))
 
+    def resume_job(self, name: str) -> bool:
+        """Lets a failed job that was kept continue, once this transaction commits. Returns False if there is no such job.
+
+        It repeats no stored step, and its steps keep their ids. The step that has ended it gets new tries.
+        """
+        return self._session.run(self._resume_job(name))
+
     def signal_job(self, job: str, name: str, value: object) -> bool:
         """Commits a value for the job's `wait_for(name)` with this transaction. It is kept if the job does not wait yet.
 
         Returns False, and sends nothing, if the wait has timed out or has its signal, or if the job has ended or failed for good.
+        True does not promise that the job reads it. If the job ends first, `Kind.on_unread` gets it.
         """
         return self._session.run(self._signal_job(job, name, value))
 
@@ -394,6 +412,13 @@ class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
     async def has_job(self, name: str) -> bool:
         """Whether the job has been started and has not ended."""
         return await self._session.arun(self._has_job(name))
+
+    async def resume_job(self, name: str) -> bool:
+        """Lets a failed job that was kept continue, once this transaction commits. Returns False if there is no such job.
+
+        `Entity.resume_job` has the details.
+        """
+        return await self._session.arun(self._resume_job(name))
 
     async def signal_job(self, job: str, name: str, value: object) -> bool:
         """Commits a value for the job's `wait_for(name)` with this transaction. It is kept if the job does not wait yet.

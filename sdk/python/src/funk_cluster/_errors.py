@@ -1,15 +1,19 @@
 """The exceptions of jobs, and the form in which those of steps are stored."""
 
+import functools
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from email.message import Message
 from enum import Enum
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
+
+from ._tasks import logger
 
 MAX_STORED_BYTES = 16 << 10
 MAX_MESSAGE_CHARACTERS = 2000
@@ -18,6 +22,13 @@ MAX_ITEM_BYTES = 6 << 10
 MAX_DEPTH = 6
 # The classes that are stored as their text, with what reads that.
 TEXTS: dict[str, Any] = {"Decimal": Decimal, "UUID": UUID, "date": date.fromisoformat, "datetime": datetime.fromisoformat}
+# An older SDK reads these two fields of an object as plain attributes.
+DROPPED, RETRY_AFTER = "__dropped__", "__retry_after__"
+# Only in memory: marks an object that a strict kind has loaded.
+STRICT = "__strict__"
+MAX_DROPPED_NAMES = 20
+MAX_NAME_BYTES = 40
+ADVICE = "is not stored with the error of a step; classify the error inside the step, and return or raise what the job needs"
 
 
 class GiveUp(Exception):
@@ -28,18 +39,16 @@ class JobFailed(Exception):
     """The awaited job has failed for good, or was aborted. The exception's text is the reason."""
 
 
+class StepTimeout(TimeoutError):
+    """A try of a step has exceeded its `timeout`. Its changes are discarded, but its action may have taken effect."""
+
+
+class StepConflict(Exception):
+    """A try of a step has changed the entity after what it had read became outdated. Its changes are discarded."""
+
+
 class CutOff(TimeoutError):
     """An earlier attempt has cancelled this step and gone on, and this attempt has not cancelled it."""
-
-
-class StoredResponse(SimpleNamespace):
-    """What is kept of the response in the exception of an HTTP client."""
-
-    def json(self) -> Any:
-        return json.loads(self.text)
-
-
-CONTAINERS: dict[str, Any] = {"dict": dict, "object": SimpleNamespace, "response": StoredResponse}
 
 
 def causes(error: BaseException | None, depth: int = 32) -> Iterator[BaseException]:
@@ -52,6 +61,54 @@ def causes(error: BaseException | None, depth: int = 32) -> Iterator[BaseExcepti
 
 def reason_to_give_up(error: BaseException) -> str | None:
     return next((str(cause).strip() or "the job gave up" for cause in causes(error) if isinstance(cause, GiveUp)), None)
+
+
+@functools.lru_cache(maxsize=256)
+def _warn_once(what: str) -> None:
+    logger.warning("%s %s; set strict_jobs=True to find such differences in tests", what, ADVICE)
+
+
+def _report_missing(what: str, is_strict: bool) -> None:
+    """Raises no `AttributeError` or `KeyError`, which a default value would hide."""
+    if is_strict:
+        raise RuntimeError(f"{what} {ADVICE}")
+    _warn_once(what)
+
+
+class StoredObject(SimpleNamespace):
+    """What is kept of an attribute that is an object."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in vars(self).get(DROPPED, ()):
+            raise AttributeError(f"the attribute {name!r} {ADVICE}")
+        _report_missing(f"the attribute {name!r}", STRICT in vars(self))
+        return None
+
+
+class StoredResponse(StoredObject):
+    """What is kept of the response in the exception of an HTTP client."""
+
+    def json(self) -> Any:
+        return json.loads(self.text)
+
+
+class StoredHeaders(Mapping[str, str]):
+    """Only `Retry-After` is kept, because other headers may have secrets."""
+
+    def __init__(self, retry_after: str | None, is_strict: bool) -> None:
+        self._headers = {} if retry_after is None else {"retry-after": retry_after}
+        self._is_strict = is_strict
+
+    def __getitem__(self, name: str) -> str:
+        if name.lower() != "retry-after":
+            _report_missing(f"the header {name!r}", self._is_strict)
+        return self._headers[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._headers)
+
+    def __len__(self) -> int:
+        return len(self._headers)
 
 
 def _name(model: type) -> str:
@@ -87,24 +144,50 @@ def _pack(value: Any, depth: int) -> Any:
     if isinstance(value, Exception):
         return ["error", _pack_error(value, depth - 1)]
     # Such as the status of a response. Deeper parts, such as the headers of its request, may have secrets.
-    fields = {name: _pack(item, 0) for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    public = {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    fields = {name: _pack_headers(name, item) or _pack(item, 0) for name, item in public.items()}
+    if dropped := _dropped(public, fields, getattr(value, "__dict__", {}).get(DROPPED, ())):
+        fields[DROPPED] = ["list", *dropped]
     if "status_code" in fields and isinstance(content := getattr(value, "_content", None), bytes):
         return ["response", fields | {"text": content[:MAX_MESSAGE_CHARACTERS].decode(errors="replace")}]
-    return ["object", fields]
+    return ["response" if isinstance(value, StoredResponse) else "object", fields]
 
 
-def _unpack(packed: Any) -> Any:
+def _pack_headers(name: str, value: Any) -> Any:
+    """None unless this attribute has HTTP headers."""
+    if name not in ("headers", "hdrs") or not isinstance(value, Mapping | Message):
+        return None
+    found = (str(text)[:MAX_LINE_CHARACTERS] for header, text in value.items() if str(header).lower() == "retry-after")
+    return ["object", {RETRY_AFTER: next(found, None)}]
+
+
+def _dropped(fields: Mapping[str, Any], packed: Mapping[str, Any], earlier: Iterable[str]) -> list[str]:
+    """The names of the fields that were too deep or too large. `earlier` has those that a stored copy lacks already."""
+    names = [*earlier, *(name for name, value in fields.items() if value is not None and packed.get(name) is None)]
+    return [name for name in names if len(name.encode(errors="replace")) <= MAX_NAME_BYTES][:MAX_DROPPED_NAMES]
+
+
+def _unpack(packed: Any, is_strict: bool) -> Any:
     match packed:
         case ["enum", model, name]:
             return getattr(_find(Enum, model), name)
         case ["bytes", text]:
             return text.encode("latin-1")
         case ["list" | "tuple" as tag, *items]:
-            return (list if tag == "list" else tuple)(map(_unpack, items))
+            return (list if tag == "list" else tuple)(_unpack(item, is_strict) for item in items)
+        case ["object", fields] if RETRY_AFTER in fields:
+            return StoredHeaders(fields[RETRY_AFTER], is_strict)
         case ["dict" | "object" | "response" as tag, fields]:
-            return CONTAINERS[tag](**{name: _unpack(item) for name, item in fields.items()})
+            members = {name: _unpack(item, is_strict) for name, item in fields.items()}
+            if tag == "dict":
+                return members
+            for name in members.get(DROPPED, ()):
+                members.pop(name, None)
+            if is_strict and DROPPED in members:
+                members[STRICT] = True
+            return (StoredObject if tag == "object" else StoredResponse)(**members)
         case ["error", fields]:
-            return _unpack_error(fields)
+            return _unpack_error(fields, is_strict)
         case [tag, text]:
             return TEXTS[tag](text)
     return packed
@@ -118,33 +201,47 @@ def _pack_error(error: BaseException, depth: int) -> dict[str, Any]:
     models = [model for model in type(error).__mro__ if issubclass(model, Exception) and "_replayed" not in vars(model)]
     slots = [name for model in models for name in vars(model).get("__slots__", ())]
     slots += ["errno", "strerror", "filename"] * isinstance(error, OSError)
-    fields = vars(error) | {name: value for name in slots if (value := getattr(error, name, None)) is not None}
+    earlier = getattr(type(error), DROPPED, ())
+    fields = vars(error) | {name: value for name in slots if name not in earlier and (value := getattr(error, name, None)) is not None}
+    fields = {name: value for name, value in fields.items() if not name.startswith("__")}
+    packed = {name: (not isinstance(value, dict) and _pack_headers(name, value)) or small(value) for name, value in fields.items() if depth}
     return {
         "classes": [*map(_name, models)],
         "text": str(error)[:MAX_MESSAGE_CHARACTERS],
         "args": [*map(small, error.args)] * bool(depth),
-        "fields": {name: small(value) for name, value in fields.items() if depth and not name.startswith("__")},
+        "fields": packed,
+        "dropped": _dropped(fields, packed, earlier),
         "cause": small(error.__cause__),
     }
 
 
-def _unpack_error(stored: dict[str, Any]) -> Exception:
-    text, arguments = stored["text"], tuple(map(_unpack, stored["args"]))
+def _unpack_error(stored: dict[str, Any], is_strict: bool) -> Exception:
+    text, arguments = stored["text"], tuple(_unpack(argument, is_strict) for argument in stored["args"])
+    dropped = stored.get("dropped", [])
+    if not is_strict:
+        # Only a subclass could notice a read, and a working program may compare the class.
+        for name in dropped:
+            _warn_once(f"the attribute {name!r} of {stored['classes'][0]}")
+        dropped = []
 
     def build(model: Any) -> Exception:
         # Without `__init__`, whose parameters are not known. Pydantic's errors can only be made in its own way.
         error: Exception = model.from_exception_data(text, []) if hasattr(model, "from_exception_data") else model.__new__(model, *arguments)
-        fields = {name: _unpack(value) for name, value in stored["fields"].items()}
-        for name, value in (fields | {"args": arguments, "__cause__": _unpack(stored["cause"])}).items():
+        fields = {name: _unpack(value, is_strict) for name, value in stored["fields"].items() if name not in dropped}
+        for name, value in (fields | {"args": arguments, "__cause__": _unpack(stored["cause"], is_strict)}).items():
             BaseException.__setattr__(error, name, value)
         return error
 
+    def guard(name: str) -> property:
+        return property(lambda _: _report_missing(f"the attribute {name!r}", is_strict))
+
+    members = {"_replayed": True, "__str__": lambda _: text, DROPPED: dropped} | {name: guard(name) for name in dropped}
     for model in filter(None, (_find(Exception, name) for name in stored["classes"])):
         with suppress(Exception):
-            if text in str(error := build(model)):
+            if not dropped and text in str(error := build(model)):
                 return error
         with suppress(Exception):
-            return build(type(model.__name__, (model,), {"_replayed": True, "__str__": lambda _: text}))
+            return build(type(model.__name__, (model,), members))
     return Exception(text)
 
 
@@ -156,9 +253,12 @@ def store_error(error: BaseException) -> bytes:
     return next(form for form in forms if len(form) <= MAX_STORED_BYTES)
 
 
-def load_error(stored: bytes) -> Exception:
-    """An exception of the same class, or of the nearest base class that the program still has."""
-    return _unpack_error(json.loads(stored.partition(b"\n")[2]))
+def load_error(stored: bytes, *, is_strict: bool = False) -> Exception:
+    """An exception of the same class, or of the nearest base class that the program still has.
+
+    An attribute that was dropped is None, and causes a warning. With `is_strict`, reading it raises an error.
+    """
+    return _unpack_error(json.loads(stored.partition(b"\n")[2]), is_strict)
 
 
 def time_of_error(stored: bytes) -> float:

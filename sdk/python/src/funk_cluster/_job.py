@@ -1,6 +1,5 @@
 """Jobs: entities with steps and waits."""
 
-import functools
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -8,24 +7,28 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Unpack, overload
 
-from ._attempt import TIMED_OUT, Action, Attempt, NotYet, complete
+from ._attempt import TIMED_OUT, Action, Attempt, NotYet
+from ._branches import beside, complete
 from ._entity import AsyncEntity, BaseEntity, Entity
 from ._keys import Key
 from ._kind import Kind
 from ._outcomes import ask_outcome, result_of
+from ._schema import Migrate
 from ._session import Session
-from ._times import Duration, Retries, retry_policy, seconds
+from ._steps import Options, Step, StepOptions
+from ._times import Duration, retry_policy, seconds
+from ._tries import Try
 from ._typing import V
 from ._wire import Steps, T, body_of, check_may_block, named
 
 # With a mapping, each name has the model of its value.
 Names = Iterable[str] | Mapping[str, Any]
-# Each action may come with the model of its result.
-Actions = Mapping[str, Action | tuple[Action, Any]]
+# Each action may come with the model of its result, or with all options of a step.
+Actions = Mapping[str, Action | tuple[Action, Any] | Step]
 
 # How a job asks for the end of another: for a second each time, at growing intervals.
 POLL_SECONDS = 1
-POLL_POLICY = retry_policy({"max_backoff": 30})
+POLL_OPTIONS = Options(retry_policy({"max_backoff": 30}))
 
 
 @dataclass(frozen=True)
@@ -42,6 +45,10 @@ def _models(names: Names) -> Mapping[str, Any]:
     return names if isinstance(names, Mapping) else dict.fromkeys([names] if isinstance(names, str) else names, Any)
 
 
+def _as_step(action: Action | tuple[Action, Any] | Step) -> Step:
+    return action if isinstance(action, Step) else Step(*action) if isinstance(action, tuple) else Step(action)
+
+
 def _complete(work: Coroutine[Any, Any, T]) -> T:
     with closing(work):
         check_may_block()
@@ -49,11 +56,29 @@ def _complete(work: Coroutine[Any, Any, T]) -> T:
 
 
 class BaseJob(BaseEntity[V]):
-    def __init__(self, session: Session, name: str, attempt: Attempt | None = None) -> None:
+    def __init__(self, session: Session, name: str, attempt: Attempt | None = None, version: int = 1) -> None:
         super().__init__(session)
         self.name = name
         """The name of this job, with its suffix. In `on_job_failed` it names the job that has failed."""
+        self.version = version
+        """The version of `Kind.job` under which this job began. Branch on it to let older jobs finish their old path."""
         self._attempt = attempt or Attempt(session)
+
+    @property
+    def try_number(self) -> int:
+        """Inside an action: the number of this try of its step, from 1.
+
+        Each error raises it, and it never falls. A crash or a move repeats a try under the same number.
+        """
+        if not isinstance(own := self._session, Try):
+            raise RuntimeError("try_number exists only inside the action of a step")
+        self._attempt.require_tries("try_number")
+        return own.number
+
+    async def _keep_steps(self) -> None:
+        self._attempt.require_tries("keep_steps()")
+        self._session.write("PUT", "/keep")
+        await self._attempt.end("commit")
 
     def set_result(self, value: object) -> None:
         """Sets what those who wait for the job get once it has ended. It stays until the job is started again.
@@ -63,10 +88,10 @@ class BaseJob(BaseEntity[V]):
         self._attempt.require_workflows()
         self._session.write("PUT", "/result", self._attempt.encode(self.name, type(value), value))
 
-    def _result(self, step: str, model: Any) -> Steps[Any]:
+    def _result(self, step: str, model: Any, migrate: Migrate | None) -> Steps[Any]:
         self._session.require_current()
         [data] = yield from self._session.read(named("steps", step))
-        return None if data is None else self._attempt.decode(model, data)
+        return None if data is None else self._attempt.decode(model, data, has_version=True, migrate=migrate)
 
     def _begun(self, step: str) -> Steps[str | None]:
         self._attempt.require_workflows()
@@ -80,8 +105,7 @@ class BaseJob(BaseEntity[V]):
         return None if reply["status"] == TIMED_OUT else self._attempt.decode(model, body_of(reply))
 
     async def _race(self, name: str, signals: Names, events: Names, steps: Actions, timeout: Duration | None) -> Winner | None:
-        actions = {step: action if isinstance(action, tuple) else (action, Any) for step, action in steps.items()}
-        runs = {step: functools.partial(self._attempt.step, step, *action) for step, action in actions.items()}
+        runs = {step: _as_step(action) for step, action in steps.items()}
         models: dict[str, Mapping[str, Any]] = {"signal": _models(signals), "event": _models(events), "step": steps}
         sources = [{sort: source} for sort, names in models.items() for source in names]
         if (winner := await self._attempt.race(name, sources, runs, None if timeout is None else seconds(timeout))) is None:
@@ -91,13 +115,13 @@ class BaseJob(BaseEntity[V]):
         return Winner(winner["name"], winner["value"])
 
     async def _ask_outcome(self, kind: Kind, key: Key, job: str) -> bytes:
-        outcome = await self._attempt.beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
+        outcome = await beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
         if outcome["state"] == "running":
             raise NotYet
         return json.dumps(outcome).encode()
 
     async def _wait_for_job(self, name: str, ask: Action, model: Any) -> Any:
-        data = result_of(json.loads(await self._attempt.step(name, ask, bytes, POLL_POLICY)))
+        data = result_of(json.loads(await self._attempt.step(name, ask, bytes, POLL_OPTIONS)))
         return None if data is None else self._attempt.decode(model, data)
 
 
@@ -110,37 +134,48 @@ class Job(BaseJob[V], Entity[V]):
 
     # A result that does not fit its model becomes `object`, so that its use is an error.
     @overload
-    def step(self, name: str, action: Callable[[str], T], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    def step(self, name: str, action: Callable[[str], T], model: type[T], **options: Unpack[StepOptions]) -> T: ...
     @overload
-    def step(self, name: str, action: Callable[[str], T], model: type[object], **retries: Unpack[Retries]) -> object: ...  # type: ignore[overload-cannot-match]
+    def step(self, name: str, action: Callable[[str], T], model: type[object], **options: Unpack[StepOptions]) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
-    def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
-    def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
+    def step(self, name: str, action: Callable[[str], T], model: Any = Any, **options: Unpack[StepOptions]) -> T: ...
+    def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **options: Unpack[StepOptions]) -> Any:
         """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
 
         An action that fails or is cut off runs again with the same id: pass that to the outside service as an idempotency key.
-        What it changes in the entity is committed with its result, exactly once.
+        Each try is a transaction: its changes of the entity are committed with its result, and discarded on any other outcome.
 
         If the job catches the action's exception and continues, later attempts get that exception, and do not run the action.
-        With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last attempt.
-        """
-        return _complete(self._attempt.step(name, action, model, retry_policy(retries)))
 
-    def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T:
+        - With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last try.
+        - `retry(error, try_number)` also makes it retry. It returns False to stop, True for the usual backoff, or a delay.
+        - `timeout` ends a try with `StepTimeout`. It cancels a task. A thread runs on, but can no longer use the entity.
+        - `migrate(version, data)` converts the JSON of a result that an earlier version of the job has stored.
+        """
+        return _complete(self._attempt.step(name, action, model, Options.parse(options)))
+
+    def update_once(self, name: str, change: Callable[[V], T], model: Any = Any, *, migrate: Migrate | None = None) -> T:
         """A step that calls `change(value)` with the entity's value, and stores its result.
 
-        Its changes take effect exactly once. Other branches of the job wait for it.
+        Its changes take effect exactly once. Other branches of the job wait for it, so it does not conflict with them.
         """
-        result: T = _complete(self._attempt.step(name, lambda _: change(self.get()), model, is_update=True))
+        result: T = _complete(self._attempt.step(name, lambda _: change(self.get()), model, Options(migrate=migrate), is_update=True))
         return result
 
     @overload
-    def result(self, step: str, model: type[T]) -> T | None: ...
+    def result(self, step: str, model: type[T], *, migrate: Migrate | None = None) -> T | None: ...
     @overload
-    def result(self, step: str, model: Any = Any) -> Any: ...
-    def result(self, step: str, model: Any = Any) -> Any:
+    def result(self, step: str, model: Any = Any, *, migrate: Migrate | None = None) -> Any: ...
+    def result(self, step: str, model: Any = Any, *, migrate: Migrate | None = None) -> Any:
         """The stored result of a step, or None. It runs nothing, and locks the key as any read does."""
-        return self._session.run(self._result(step, model))
+        return self._session.run(self._result(step, model, migrate))
+
+    def keep_steps(self) -> None:
+        """In `on_job_failed`: keeps the job once the handler has ended, so that it can be resumed. It commits the open transaction.
+
+        A resumed job repeats no stored step, so do not undo any.
+        """
+        _complete(self._keep_steps())
 
     def begun(self, step: str) -> str | None:
         """The id of a step whose action may have run, with or without a result. None if it has never begun. Compensate by this id."""
@@ -169,10 +204,11 @@ class Job(BaseJob[V], Entity[V]):
     def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
         """The first of these signals, events and steps, or None after `timeout`. Later attempts get the same.
 
-        A step that fails first raises its exception. Signals and events that lose stay for a later wait. Steps that lose are cancelled
-        if they are tasks.
+        A step that fails first raises its exception. Signals and events that lose stay for a later wait. A step that loses is
+        cancelled, and its changes are discarded. A thread runs on, but can no longer use the entity.
 
         To give the values models, pass `{name: Model}` as `signals` or `events`, and `{name: (action, Model)}` as `steps`.
+        For the options of a step, pass `{name: Step(action, Model, timeout=10)}`.
         """
         return _complete(self._race(name, signals, events, steps or {}, timeout))
 
@@ -183,32 +219,40 @@ class Job(BaseJob[V], Entity[V]):
         """
         return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
+    def commit(self) -> None:
+        """Makes the changes durable and unlocks the key. Inside an action it commits those of that try, whatever its outcome."""
+        _complete(self._attempt.end("commit"))
+
+    def rollback(self) -> None:
+        """Discards the changes and unlocks the key. Inside an action it discards those of that try."""
+        _complete(self._attempt.end("rollback"))
+
 
 class AsyncJob(BaseJob[V], AsyncEntity[V]):
     """A `Job` whose steps and waits are awaited. An action may be `async`."""
 
     @overload
-    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: type[T], **options: Unpack[StepOptions]) -> T: ...
     @overload
-    async def step(self, name: str, action: Callable[[str], T], model: type[T], **retries: Unpack[Retries]) -> T: ...
+    async def step(self, name: str, action: Callable[[str], T], model: type[T], **options: Unpack[StepOptions]) -> T: ...
     @overload
-    async def step(self, name: str, action: Callable[[str], T], model: type[object], **retries: Unpack[Retries]) -> object: ...  # type: ignore[overload-cannot-match]
+    async def step(self, name: str, action: Callable[[str], T], model: type[object], **options: Unpack[StepOptions]) -> object: ...  # type: ignore[overload-cannot-match]
     @overload
-    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
+    async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any, **options: Unpack[StepOptions]) -> T: ...
     @overload
-    async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **retries: Unpack[Retries]) -> T: ...
-    async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **retries: Unpack[Retries]) -> Any:
+    async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **options: Unpack[StepOptions]) -> T: ...
+    async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **options: Unpack[StepOptions]) -> Any:
         """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
 
         `Job.step` has the details.
         """
-        return await self._attempt.step(name, action, model, retry_policy(retries) if retries else None)
+        return await self._attempt.step(name, action, model, Options.parse(options))
 
     @overload
-    async def update_once(self, name: str, change: Callable[[V], Awaitable[T]], model: Any = Any) -> T: ...
+    async def update_once(self, name: str, change: Callable[[V], Awaitable[T]], model: Any = Any, *, migrate: Migrate | None = None) -> T: ...
     @overload
-    async def update_once(self, name: str, change: Callable[[V], T], model: Any = Any) -> T: ...
-    async def update_once(self, name: str, change: Callable[[V], Any], model: Any = Any) -> Any:
+    async def update_once(self, name: str, change: Callable[[V], T], model: Any = Any, *, migrate: Migrate | None = None) -> T: ...
+    async def update_once(self, name: str, change: Callable[[V], Any], model: Any = Any, *, migrate: Migrate | None = None) -> Any:
         """A step that calls `change(value)` with the entity's value, and stores its result.
 
         `Job.update_once` has the details.
@@ -218,15 +262,22 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
             result = change(await self.get())
             return await result if inspect.isawaitable(result) else result
 
-        return await self._attempt.step(name, action, model, is_update=True)
+        return await self._attempt.step(name, action, model, Options(migrate=migrate), is_update=True)
 
     @overload
-    async def result(self, step: str, model: type[T]) -> T | None: ...
+    async def result(self, step: str, model: type[T], *, migrate: Migrate | None = None) -> T | None: ...
     @overload
-    async def result(self, step: str, model: Any = Any) -> Any: ...
-    async def result(self, step: str, model: Any = Any) -> Any:
+    async def result(self, step: str, model: Any = Any, *, migrate: Migrate | None = None) -> Any: ...
+    async def result(self, step: str, model: Any = Any, *, migrate: Migrate | None = None) -> Any:
         """The stored result of a step, or None. It runs nothing, and locks the key as any read does."""
-        return await self._session.arun(self._result(step, model))
+        return await self._session.arun(self._result(step, model, migrate))
+
+    async def keep_steps(self) -> None:
+        """In `on_job_failed`: keeps the job once the handler has ended, so that it can be resumed. It commits the open transaction.
+
+        `Job.keep_steps` has the details.
+        """
+        await self._keep_steps()
 
     async def begun(self, step: str) -> str | None:
         """The id of a step whose action may have run, with or without a result. None if it has never begun. Compensate by this id."""
@@ -267,11 +318,9 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
 
     async def commit(self) -> None:
-        """Makes the changes durable and unlocks the key, once no other branch has the transaction."""
-        async with self._attempt.turn():
-            await super().commit()
+        """Makes the changes durable and unlocks the key. Inside an action it commits those of that try, whatever its outcome."""
+        await self._attempt.end("commit")
 
     async def rollback(self) -> None:
-        """Discards the changes and unlocks the key, once no other branch has the transaction."""
-        async with self._attempt.turn():
-            await super().rollback()
+        """Discards the changes and unlocks the key. Inside an action it discards those of that try."""
+        await self._attempt.end("rollback")

@@ -14,7 +14,7 @@ from ._messages import Call
 from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
 from ._routes import Declaration, RouteOptions
-from ._schema import Migrate, Schema
+from ._schema import MAX_VERSION, Migrate, Schema
 from ._tasks import start_thread
 from ._times import Duration, repetition, set_schedule
 from ._typing import A, CallDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply
@@ -24,13 +24,20 @@ if TYPE_CHECKING:
     from ._entity import AsyncEntity, Entity
     from ._job import AsyncJob, Job
     from ._session import Session
+    from ._unread import UnreadSignal
 
 F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[..., Any]
 
 DEFAULT_KIND = "proxy"
 # The parameters of the handlers that have no optional one.
-PARAMETERS = {"message": ("entity", "message"), "rejection": ("entity", "message", "rejection"), "failure": ("job", "reason"), "page": ("page",)}
+PARAMETERS = {
+    "message": ("entity", "message"),
+    "rejection": ("entity", "message", "rejection"),
+    "failure": ("job", "reason"),
+    "signal": ("entity", "signal"),
+    "page": ("page",),
+}
 
 
 class Kind(Generic[V_co]):
@@ -41,14 +48,23 @@ class Kind(Generic[V_co]):
 
     `key` converts a key, as `int`, `UUID` or `str.lower` do, or raises. Any spelling but that of its result fails with 404.
 
+    With `strict_jobs`, a job gets the stored copy of a step's exception at once, so that a replay cannot take another path. Signals that a job
+    leaves unread without an `on_unread` handler are reported, and fail a test. Set it for each new kind that has jobs.
+
     Type checkers infer `Kind[Order]` from a class. For a union, write `Kind[Draft | Placed]("order", Draft | Placed)`.
     """
 
     @overload
-    def __init__(self, name: str, model: type[V_co], *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None: ...
+    def __init__(
+        self, name: str, model: type[V_co], *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+    ) -> None: ...
     @overload
-    def __init__(self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None: ...
-    def __init__(self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None) -> None:
+    def __init__(
+        self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+    ) -> None: ...
+    def __init__(
+        self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+    ) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"the name of a kind has 1 to 64 letters, digits, '_' and '-', unlike {name!r}")
         if version > 1 and model in (None, bytes):
@@ -61,7 +77,9 @@ class Kind(Generic[V_co]):
         """The type of their values, if the kind has one."""
         self._convert_key = key
         self._schema = Schema(f"the value of this {name}", version, migrate)
-        # By `timer`, `job`, `message`, `rejection` or `failure`, and name.
+        self._has_strict_jobs = strict_jobs
+        self._job_versions: dict[str, int] = {}
+        # By `timer`, `job`, `message`, `rejection`, `failure` or `signal`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
         self._messages: dict[str, type] = {}
         self._rejections: dict[str, type] = {}
@@ -95,11 +113,18 @@ class Kind(Generic[V_co]):
         """Registers `handler(entity)` for the timers `NAME` and `NAME:ANYTHING`. A second parameter gets what follows the colon."""
         return self._registrar("timer", _plain(name))
 
-    def job(self, name: str) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
+    def job(self, name: str, *, version: int = 1) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
         """Registers `handler(job)` for the jobs `NAME` and `NAME:ANYTHING`. It gets an `AsyncJob` or a `Job`, which has steps and waits.
 
         The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
+
+        Raise `version` when waiting jobs must tell the new code from the old. `job.version` is the one under which a job began, and a step's
+        `migrate` converts its older results. An older program leaves the jobs of a newer version alone.
         """
+        if not 1 <= version <= MAX_VERSION:
+            raise ValueError(f"the version of the job {name} must be from 1 to {MAX_VERSION}")
+        if ("job", name) not in self._handlers:
+            self._job_versions[name] = version
         return self._registrar("job", _plain(name))
 
     @overload
@@ -107,8 +132,22 @@ class Kind(Generic[V_co]):
     @overload
     def on_job_failed(self, handler: "Callable[[Job[V_co], str], T]") -> Callable[..., T]: ...
     def on_job_failed(self, handler: Handler) -> Handler:
-        """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up."""
+        """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up.
+
+        Without such a handler, a job that runs out of attempts is kept, so that it can be resumed. With one, call `keep_steps` for that.
+        """
         return self._registrar("failure", "of a job")(handler)
+
+    @overload
+    def on_unread(self, handler: "Callable[[AsyncEntity[V_co], UnreadSignal], A]") -> Callable[..., A]: ...
+    @overload
+    def on_unread(self, handler: "Callable[[Entity[V_co], UnreadSignal], T]") -> Callable[..., T]: ...
+    def on_unread(self, handler: Handler) -> Handler:
+        """Registers `handler(entity, signal)` for each signal and event that a job has accepted, and has not read by its end.
+
+        It runs as the handler of a message does, so its changes take effect once. Use it to refund a payment that came too late.
+        """
+        return self._registrar("signal", "that is unread")(handler)
 
     def on_changes(self, name: str, *, state: bool = True) -> Callable[[Callable[[ChangePage[V_co]], T]], Callable[..., T]]:
         """Registers `handler(page)`, which gets all changes of this kind in order, at least once, on one node at a time. The proxy needs `--feed`.
@@ -153,7 +192,7 @@ class Kind(Generic[V_co]):
 
     def _job_result(self, key: Key, job: str, model: Any, timeout: Duration) -> Steps[Any]:
         text = self._key(key)
-        if any(own.is_in_transaction and (own.kind_name, own.key) == (self.name, text) for own in _running.open_sessions()):
+        if any(own.current.is_in_transaction and (own.kind_name, own.key) == (self.name, text) for own in _running.open_sessions()):
             raise FunkError(500, "the job cannot run while this transaction is open; commit() first")
         return _running.from_here(lambda url: await_result(url, self.name, text, job, model, timeout))
 
@@ -273,6 +312,18 @@ class Kind(Generic[V_co]):
     @property
     def _on_job_failed(self) -> Handler | None:
         return self._handlers.get(("failure", "of a job"))
+
+    @property
+    def _on_unread(self) -> Handler | None:
+        return self._handlers.get(("signal", "that is unread"))
+
+    @property
+    def _if_unread(self) -> str | None:
+        """What the proxy is to do with a signal that its job does not read."""
+        return "hand_back" if self._on_unread else "report" if self._has_strict_jobs else None
+
+    def _job_version(self, name: str) -> int:
+        return self._job_versions[name.partition(":")[0]]
 
     def _handler(self, work: str, name: str) -> Handler:
         name = name if work in PARAMETERS else name.partition(":")[0]

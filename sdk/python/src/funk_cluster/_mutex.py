@@ -2,6 +2,7 @@
 
 import threading
 from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 
 from ._wire import Pause, Steps
@@ -20,9 +21,12 @@ class Mutex:
     def is_unused(self) -> bool:
         return self.holder is None and not self._waiters
 
-    def acquire(self, owner: object) -> Steps[None]:
+    def acquire(self, owner: object, unless: Callable[[], bool] = bool) -> Steps[None]:
+        """Returns without the lock once `unless` is true. Call `wake` when that changes."""
         while True:
             with self._lock:
+                if unless():
+                    return
                 if self.holder is None and (not self._is_fair or next(iter(self._waiters), owner) is owner):
                     self.holder = owner
                     self._waiters.pop(owner, None)
@@ -30,6 +34,12 @@ class Mutex:
                 released: Future[None] = Future()
                 self._waiters[owner] = released
             yield Pause(60, released)
+
+    def wake(self, owners: Iterable[object]) -> None:
+        with self._lock:
+            for owner in owners:
+                if (waiter := self._waiters.get(owner)) and not waiter.done():
+                    waiter.set_result(None)
 
     def release(self, owner: object) -> None:
         """Must also follow an `acquire` that was cancelled."""

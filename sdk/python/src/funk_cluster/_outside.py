@@ -105,7 +105,7 @@ class OutsideSession(Session):
         """Commits as a member of a group, or else returns False."""
         group = groups.get(self._entity)
         has_backlog = bool(self._turn and self._turn.backlog() >= MIN_BACKLOG)
-        if self._is_locked or not (self._turn and (group or has_backlog) and can_merge(changes)):
+        if self.is_locked or not (self._turn and (group or has_backlog) and can_merge(changes)):
             return False
         outcome = group.join(changes) if group and group.epoch == self.epoch and not self._url else None
         if not outcome and has_backlog:

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._attempt import Attempt
+from ._attempt import Attempt, needs_tries
 from ._caller import caller_of
 from ._endpoints import endpoints_of
 from ._entity import AsyncEntity, Entity
@@ -21,7 +21,9 @@ from ._rejections import NOTICE, Rejected, is_final, open_notice, own_error
 from ._routes import routes_of
 from ._running import TRACE_HEADERS
 from ._session import Session
+from ._steps import newer_version
 from ._tasks import in_thread, logger
+from ._unread import UNREAD, take_next
 from ._wire import EXCUSED, FunkError, unescape
 
 PATH = "/.funk"
@@ -61,7 +63,7 @@ def is_posted(session: Session, path: str) -> bool:
         return True
     if session.caller not in ("timer", "message", "job") or not session.kind:
         return False
-    return any(session.caller == ("message" if work == "rejection" else work) for work, _ in session.kind._handlers)
+    return any(session.caller == ("message" if work in ("rejection", "signal") else work) for work, _ in session.kind._handlers)
 
 
 async def handle(session: Session, header: Callable[[str], str], body: bytes) -> Reply:
@@ -101,13 +103,23 @@ async def _run(session: Session, header: Callable[[str], str], body: bytes) -> b
     if session.caller == "index":
         await session.arun(session.write_terms())
     elif session.caller == "job":
-        await _run_job(session, kind, header("funk-job"), unescape(header("funk-failure")), has_replay=bool(header("funk-replay")))
+        await _run_job(session, kind, header)
     elif session.caller == "timer":
         handler = kind._handler("timer", header("funk-timer"))
         await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, header("funk-timer")))
+    elif (envelope := Envelope(body)).type == UNREAD and session.caller == "message":
+        await _hand_back(session, kind, envelope.open(Any)["job"])
     else:
-        return await _run_message(session, kind, Envelope(body))
+        return await _run_message(session, kind, envelope)
     return b""
+
+
+async def _hand_back(session: Session, kind: Kind, job: str) -> None:
+    # During a rollout the message waits for the program that has sent the signal.
+    if not (handler := kind._on_unread):
+        raise FunkError(500, f"{kind} has no handler for unread signals; register one with `.on_unread`")
+    if signal := await session.arun(take_next(session, job)):
+        await _invoke(handler, AsyncEntity(session), Entity(session), [signal])
 
 
 async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> bytes:
@@ -130,21 +142,40 @@ async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> byte
     return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
 
-async def _run_job(session: Session, kind: Kind, name: str, failure: str, *, has_replay: bool) -> None:
+async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -> None:
+    name, failure = header("funk-job"), unescape(header("funk-failure"))
     try:
         own = kind._handler("job", name)
     except FunkError as error:
         raise FunkError(EXCUSED, error.message) from None
+    version = kind._job_version(name)
+    first_version = await _first_version(session, header("funk-job-version"), version)
     if not (handler := kind._on_job_failed if failure else own):
+        if session.has_tries:
+            session.write("PUT", "/keep?exhausted=true")
         return
     if earlier := _attempts.get((kind.name, session.key, name)):
         with suppress(TimeoutError):
             await asyncio.wait_for(earlier.drained(), MAX_OVERLAP_WAIT)
-    attempt = _attempts[kind.name, session.key, name] = Attempt(session)
-    if has_replay:
+    attempt = _attempts[kind.name, session.key, name] = Attempt(session, version)
+    if header("funk-replay"):
         await attempt.load_replay()
     arguments = [failure] if failure else _suffix(handler, name)
-    await attempt.run(_invoke(handler, AsyncJob(session, name, attempt), Job(session, name, attempt), arguments), may_give_up=not failure)
+    job = session, name, attempt, first_version
+    await attempt.run(_invoke(handler, AsyncJob(*job), Job(*job), arguments), may_give_up=not failure)
+
+
+async def _first_version(session: Session, stored: str, version: int) -> int:
+    """The version under which the job began. Without a stored one it begins now."""
+    if stored:
+        if int(stored) > version:
+            raise newer_version("the job began under", int(stored), version)
+        return int(stored)
+    if version > 1:
+        if not session.has_tries:
+            raise needs_tries("the version of a job")
+        await session.arun(session.declare_version(version))
+    return version
 
 
 def _suffix(handler: Handler, name: str) -> list[Any]:

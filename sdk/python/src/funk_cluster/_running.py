@@ -8,14 +8,17 @@ from ._wire import FunkError, Steps, T, current_secret_url, is_expired
 
 if TYPE_CHECKING:
     from ._session import Session
+    from ._tries import Try
 
 TRACE_HEADERS = ("traceparent", "tracestate")
 
 # The innermost last. A task may outlive the sessions that it has inherited.
 _sessions: ContextVar[tuple["Session", ...]] = ContextVar("funk_sessions", default=())
 _trace: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("funk_trace", default=())
-# The id of the step whose action is running.
-step_id: ContextVar[str | None] = ContextVar("funk_step_id", default=None)
+# The job whose steps this thread calls. It tells a branch in a pool of threads from the helper of an action.
+branch_of: ContextVar["Session | None"] = ContextVar("funk_branch_of", default=None)
+# The try of the step whose action is running.
+step_try: ContextVar["Try | None"] = ContextVar("funk_step_try", default=None)
 
 
 def begin_request(session: "Session | None", header: Callable[[str], str]) -> None:
@@ -26,6 +29,11 @@ def begin_request(session: "Session | None", header: Callable[[str], str]) -> No
 
 def begin_transaction(session: "Session") -> None:
     _sessions.set((*_enclosing(), session))
+
+
+def has_context(session: "Session") -> bool:
+    """False in a thread that the program has started without copying its context, until that thread calls a step."""
+    return session in _sessions.get() or branch_of.get() is session
 
 
 def _enclosing() -> list["Session"]:

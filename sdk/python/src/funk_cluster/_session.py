@@ -9,12 +9,12 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from types import EllipsisType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from . import _wire
+from . import _running, _wire
 from ._caller import caller_of
 from ._codec import Codec, dump, load
 from ._connections import Request
@@ -24,6 +24,9 @@ from ._read_back import has_generated_default
 from ._schema import Schema
 from ._tasks import in_thread, logger, spawn
 from ._wire import FunkError, Steps, T, batches, body_of, exchange, operation, post, unescape
+
+if TYPE_CHECKING:
+    from ._tries import Try
 
 STATE_URL = re.compile(r"http://127\.0\.0\.1:\d+/\w+")
 # Common servers allow 4 KiB for a response header.
@@ -61,7 +64,7 @@ class Callback:
             logger.exception("a callback of after_commit() failed; the commit stands")
 
 
-@dataclass
+@dataclass(eq=False)
 class Tracked:
     """A value that the program holds. It has changed if it no longer encodes to `clean`."""
 
@@ -94,6 +97,12 @@ class Session:
         self.is_waiting = False
         # Whether the proxy stores the errors of steps, and has races.
         self.has_workflows = False
+        # Whether the proxy gives each try of a step a transaction, and keeps failed jobs.
+        self.has_tries = False
+        # The tries of a job's steps that are running.
+        self.tries: set[Try] = set()
+        # Whether the branches of a job share this URL. One that is cancelled must then not fail the others.
+        self.has_branches = False
         # The operations that tell the proxy of cancelled steps and waits. They precede the next commit.
         self.cancellations: list[str] = []
         self.planned_time: float | None = None
@@ -104,21 +113,33 @@ class Session:
         self.cancelled = threading.Event()
         # That of the server, if it has one.
         self.loop: asyncio.AbstractEventLoop | None = None
-        self.codec = Codec()
         # For the response. None once it has begun, or if there is none.
         self.headers: dict[str, str] | None = None
-        # Fails all uses until a rollback, so that a program that ignores it cannot commit half of its changes.
-        self.failure: FunkError | None = None
-        # Rises whenever what was read may be outdated.
-        self.generation = 0
         # Carries out the steps of synchronous methods.
         self.runner: Callable[[Steps[Any]], Any] = _wire.run
+        # A try may replace `cancelled`, but its timeout must cut no request off.
+        self._is_stopped = self.cancelled.is_set
         self._url = url
         self._is_closed = False
-        self._has_sent_writes = False
         self._owes_commit = False
+        self._stale: deque[Tracked] = deque(maxlen=MAX_STALE_VALUES)
+        # Concurrent calls could overtake each other's writes.
+        self._lock = threading.Lock()
+        self._async_lock = asyncio.Lock()
+        self._init_transaction()
+
+    def _init_transaction(self) -> None:
+        """Sets the fields that the tries of a job do not share."""
+        self.codec = Codec()
+        # Fails all uses until a rollback, so that a program that ignores it cannot commit half of its changes.
+        self.failure: FunkError | None = None
+        # Replaced whenever what was read may be outdated.
+        self.generation = object()
+        self.is_locked = False
+        self.has_sent_writes = False
+        # Whether a thread without a context has used the open transaction while a step ran. It may work for that step.
+        self.is_used_without_context = False
         self._is_pending = False
-        self._is_locked = False
         # Of the open transaction, and of those that have been committed.
         self._callbacks: list[Callback] = []
         self._due_callbacks: list[Callback] = []
@@ -127,10 +148,6 @@ class Session:
         # An ellipsis if it has not been read.
         self._stored: bytes | None | EllipsisType = ...
         self._tracked: Tracked | None = None
-        self._stale: deque[Tracked] = deque(maxlen=MAX_STALE_VALUES)
-        # Concurrent calls could overtake each other's writes.
-        self._lock = threading.Lock()
-        self._async_lock = asyncio.Lock()
 
     @staticmethod
     def of_request(header: Callable[[str], str], method: str, kinds: Mapping[str, Kind]) -> "Session | None":
@@ -145,13 +162,20 @@ class Session:
             session.attempt = int(header("funk-attempt") or 1)
             session.has_cause = session.caller in ("timer", "message", "call") or bool(method and header("idempotency-key"))
             session.has_workflows = session.caller == "job" and bool(header("funk-steps"))
+            session.has_tries = session.has_workflows and bool(header("funk-tries"))
             if session.caller == "timer" and header("funk-planned"):
                 session.planned_time = float(header("funk-planned"))
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
-            session._is_locked = True
+            session.is_locked = True
             session._stored = None if value == "none" else base64.b64decode(value.strip(":"))
         return session
+
+    @property
+    def current(self) -> "Session":
+        """The session of the running code. In the action of a step, that is its try."""
+        own = _running.step_try.get()
+        return own if own and own.job is self else self
 
     @property
     def schema(self) -> Schema:
@@ -180,7 +204,7 @@ class Session:
 
     @property
     def is_in_transaction(self) -> bool:
-        return self._is_locked or bool(self._writes or self._tracked)
+        return self.is_locked or bool(self._writes or self._tracked)
 
     @property
     def is_settled(self) -> bool:
@@ -188,9 +212,12 @@ class Session:
         has_ended = self.failure or self.is_waiting or self._is_closed
         return not (has_ended or self._callbacks or self.cancellations or self.is_in_transaction or self.is_busy)
 
-    @contextmanager
-    def reading(self) -> Iterator[None]:
+    def reading(self) -> AbstractContextManager[None]:
         """Notes an error of decoding. Another version of the program may have written the data, so a job uses up no attempt."""
+        return self._noting_unreadable()
+
+    @contextmanager
+    def _noting_unreadable(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:
@@ -201,7 +228,7 @@ class Session:
         return any(cause is self._unreadable for cause in causes(error))
 
     def has_changes(self) -> bool:
-        return bool(self._writes or self._has_sent_writes or (self._tracked and self._tracked.has_changed()))
+        return bool(self._writes or self.has_sent_writes or (self._tracked and self._tracked.has_changed()))
 
     def require_current(self) -> None:
         """An older proxy would ignore the parameters that it does not know, or fail without saying why."""
@@ -232,7 +259,7 @@ class Session:
 
     def check_may_wait(self) -> None:
         """Not in jobs, streams and WebSockets, where one task may wait while another has a transaction."""
-        if self._is_locked and self.is_open and self.headers is not None and self.caller != "job":
+        if self.is_locked and self.is_open and self.headers is not None and self.caller != "job":
             raise FunkError(500, "the log cannot grow while this request has the lock; commit() first")
 
     def check_receiver(self, kind: Kind) -> None:
@@ -259,10 +286,10 @@ class Session:
     async def arun_for_thread(self, steps: Steps[T]) -> T:
         """Leaves the callbacks to `run`, which holds a lock that they may need."""
         async with self._async_lock:
-            return await _wire.arun(steps)
+            return await (_wire.arun_whole(steps, self._is_stopped) if self.has_branches else _wire.arun(steps))
 
     def after_commit(self, function: Callable[[], object]) -> None:
-        self._check()
+        self._use()
         if self.caller:
             _wire.require_current(self._url)
         self._callbacks.append(Callback(function, may_block=not _wire.is_in_event_loop()))
@@ -288,7 +315,8 @@ class Session:
     def stop(self) -> None:
         """The job is to stop. A thread notices that at its next use of the entity."""
         self.failure = FunkError(409, "this job was cancelled, has moved, or its program shuts down")
-        self.cancelled.set()
+        for session in [self, *self.tries]:
+            session.cancelled.set()
 
     def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
         return self.codec.encode(model, value, row, is_strict=self.kind is not None)
@@ -298,7 +326,7 @@ class Session:
             self.kind._check_model(model)
 
     def write(self, method: str, path: str, body: bytes = b"") -> None:
-        self._check()
+        self._use()
         text = operation(method, path, body)
         self._buffered_bytes += len(text) + 1
         if self._buffered_bytes > MAX_BUFFERED_BYTES:
@@ -307,8 +335,11 @@ class Session:
         self._writes.append(text)
 
     def read(self, *paths: str) -> Steps[list[bytes | None]]:
-        self._check()
         is_snapshot = all(path.startswith("/snapshot") for path in paths)
+        if is_snapshot:
+            self._check()
+        else:
+            self._use()
         replies = yield from self._send([operation("GET", path) for path in paths], is_snapshot)
         return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(replies) - len(paths) :]]
 
@@ -320,14 +351,14 @@ class Session:
     def _send(self, reads: list[str], is_snapshot: bool) -> Steps[list[dict[str, Any]]]:
         # Writes would take the lock that a snapshot avoids.
         writes = [] if is_snapshot else self._take_writes()
-        self._is_locked |= not is_snapshot
+        self.is_locked |= not is_snapshot
         # Not in a stream, whose head may still be on its way to the proxy.
         if writes and self._can_mark() and self.headers is not None and not self._is_pending:
             writes, self._is_pending = [PENDING, *writes], True
         return (yield from self._call(writes + reads))
 
     def get(self, model: Any, default: Any) -> Steps[Any]:
-        self._check()
+        self._use()
         self.check_model(model)
         if self._stored is ... and not self._tracked:
             [stored] = yield from self.read("")
@@ -351,8 +382,12 @@ class Session:
         return value
 
     def set(self, value: object) -> None:
-        self._check()
-        self._stale = deque((stale for stale in self._stale if stale.value is not value), MAX_STALE_VALUES)
+        self._use()
+        for stale in self._stale.copy():
+            if stale.value is value:
+                # Another thread may have removed it.
+                with suppress(ValueError):
+                    self._stale.remove(stale)
         old = self._tracked
         model = old.model if old and type(old.value) is type(value) else type(value)
         if self.kind and self.kind.model is not None:
@@ -368,22 +403,43 @@ class Session:
         if how == "rollback":
             self._discard()
             self.failure = None
-        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
-        if how == "commit":
-            changes, self.cancellations = self.cancellations + changes, []
-        yield from self._end(changes, how)
-        self._has_sent_writes = self._is_pending = self._is_locked = False
+        changes, callbacks = self._changes(), self._take_callbacks()
+        yield from self._end(self._take_cancellations() + changes if how == "commit" else changes, how)
+        self._note_end()
         self._due_callbacks += callbacks
 
-    def commit_with(self, last: str) -> Steps[dict[str, Any]]:
-        """Ends the transaction with an operation of a job, and returns its reply."""
-        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
-        changes, self.cancellations = self.cancellations + changes, []
-        # A wait leaves the commit to the response, which the mark would fail.
-        replies = yield from self._call([*changes, *[COMPLETE] * self._is_pending, last])
-        self._has_sent_writes = self._is_pending = self._is_locked = False
+    def commit_with(self, last: str, *, is_repeated: bool = False) -> Steps[dict[str, Any]]:
+        """Ends the transaction with an operation of a job, and returns its reply.
+
+        An operation that `is_repeated` leaves buffered changes alone, because they belong to another branch.
+        """
+        self._check()
+        if is_repeated and not self.is_locked:
+            return (yield from self._call([*self._take_cancellations(), last]))[-1]
+        changes, callbacks = self._changes(), self._take_callbacks()
+        reply = yield from self._commit_changes([*self._take_cancellations(), *changes, last])
         self._due_callbacks += callbacks
+        return reply
+
+    def _commit_changes(self, operations: list[str]) -> Steps[dict[str, Any]]:
+        """The last operation ends the transaction. Returns its reply."""
+        # A wait leaves the commit to the response, which the mark would fail.
+        replies = yield from self._call([*operations[:-1], *[COMPLETE] * self._is_pending, operations[-1]])
+        self._note_end()
         return replies[-1]
+
+    def _note_end(self) -> None:
+        self.has_sent_writes = self._is_pending = self.is_locked = False
+        # A thread may have written while the request was in flight.
+        self.is_used_without_context &= self.is_in_transaction
+
+    def declare_version(self, version: int) -> Steps[None]:
+        with self._recording_failure():
+            yield from exchange(Request("PUT", f"{self._url}/version", b"%d" % version))
+
+    def read_due(self) -> Steps[Any]:
+        """Waits until pending steps or the wait should ask again. It is no part of the transaction."""
+        return (yield from exchange(Request("GET", f"{self._url}/due"))).json()
 
     def read_outcomes(self) -> Steps[Any]:
         """The next page of what earlier attempts of the job have stored."""
@@ -400,7 +456,7 @@ class Session:
         """Undoes the open transaction after an exception, which an error handler may yet turn into a success."""
         self._discard()
         self.headers = self.headers and {}
-        if self._has_sent_writes and not self.failure:
+        if self.has_sent_writes and not self.failure:
             with suppress(FunkError):
                 yield from self.end("rollback")
 
@@ -412,7 +468,7 @@ class Session:
 
     def flush(self, *, is_last: bool, may_use_header: bool = False) -> Steps[dict[str, str]]:
         """Hands over the changes before the proxy commits by itself. Returns the response headers that carry them, if any."""
-        changes, callbacks, self._callbacks = self._changes(), self._callbacks, []
+        changes, callbacks = self._changes(), self._take_callbacks()
         is_pending, self._is_pending, self._is_closed = self._is_pending, False, is_last
         self.has_completed = is_last
         if may_use_header and not callbacks and sum(len(change) + 1 for change in changes) < MAX_CHANGES_HEADER_BYTES:
@@ -424,14 +480,14 @@ class Session:
         if callbacks:
             # Not awaited: middleware may hold the response back until the application returns.
             spawn(self._after_response(callbacks), self.loop)
-        self._owes_commit, self._has_sent_writes = self._has_sent_writes, False
+        self._owes_commit, self.has_sent_writes = self.has_sent_writes, False
         return {}
 
     def close(self) -> None:
         self._writes, self._is_closed = [], True
 
     def check_stale(self) -> None:
-        if any(stale.has_changed() for stale in self._stale):
+        if any(stale.has_changed() for stale in self._stale.copy()):
             raise FunkError(410, "a value was changed too late to be stored; get() it again after a commit, and before the response ends")
 
     def _check(self) -> None:
@@ -444,12 +500,27 @@ class Session:
         if self.failure:
             raise self.failure
 
+    def _use(self) -> None:
+        self._check()
+        if self.tries and not _running.has_context(self):
+            self.is_used_without_context = True
+
+    def _take_callbacks(self) -> list[Callback]:
+        callbacks, self._callbacks = self._callbacks, []
+        return callbacks
+
+    def _take_cancellations(self) -> list[str]:
+        """The tries of a job share this list, so it is changed in place."""
+        taken = self.cancellations.copy()
+        del self.cancellations[: len(taken)]
+        return taken
+
     def _can_mark(self) -> bool:
         return bool(self.caller) and _wire.is_current(self._url)
 
     def _take_writes(self) -> list[str]:
         writes, self._writes, self._buffered_bytes = self._writes, [], 0
-        self._has_sent_writes |= bool(writes)
+        self.has_sent_writes |= bool(writes)
         return writes
 
     def _write_value(self) -> None:
@@ -485,7 +556,7 @@ class Session:
     def _forget(self) -> None:
         self._untrack()
         self._stored, self.codec = ..., Codec()
-        self.generation += 1
+        self.generation = object()
 
     def _discard(self) -> None:
         self._writes, self._buffered_bytes, self._callbacks = [], 0, []
@@ -527,6 +598,16 @@ class Session:
         except BaseException:
             self.failure = FunkError(500, "a call was cancelled, so its changes may be missing; roll back")
             raise
+
+
+class Handle:
+    """An object that the program holds. In the action of a step it uses the transaction of that try, wherever it was made."""
+
+    _origin: Session
+
+    @property
+    def _session(self) -> Session:
+        return self._origin.current
 
 
 def _unregistered(kind: Kind) -> FunkError:

@@ -17,7 +17,7 @@ from ._wire import T, is_in_event_loop
 logger = logging.getLogger("funk_cluster")
 
 # An event loop holds its tasks only weakly.
-_spawned: set[Future[Any]] = set()
+_spawned: set[Future[Any] | asyncio.Task[Any]] = set()
 _loop_lock = threading.Lock()
 
 
@@ -36,6 +36,19 @@ def spawn(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None =
     _spawned.add(future)
     future.add_done_callback(_spawned.discard)
     return future
+
+
+def cancel_and_abandon(task: asyncio.Task[Any]) -> None:
+    """Lets the task end by itself. Its exception is not logged."""
+
+    def forget(_: object) -> None:
+        _spawned.discard(task)
+        if not task.cancelled():
+            task.exception()
+
+    task.cancel()
+    _spawned.add(task)
+    task.add_done_callback(forget)
 
 
 def start_thread(function: Callable[..., T], *arguments: Any) -> Future[T]:

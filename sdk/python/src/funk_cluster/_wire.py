@@ -11,7 +11,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -239,12 +239,12 @@ def run(steps: Steps[T]) -> T:
         return result
 
 
-async def arun(steps: Steps[T]) -> T:
+async def arun(steps: Steps[T], perform: Callable[[Step], Awaitable[Response | None]] | None = None) -> T:
     try:
         request = next(steps)
         while True:
             try:
-                response = await _aperform(request)
+                response = await (perform or _aperform)(request)
             except BaseException as error:
                 request = steps.throw(error)
             else:
@@ -252,3 +252,26 @@ async def arun(steps: Steps[T]) -> T:
     except StopIteration as stop:
         result: T = stop.value
         return result
+
+
+async def arun_whole(steps: Steps[T], may_cut_off: Callable[[], bool]) -> T:
+    """Runs all steps before it raises a cancellation, unless `may_cut_off`."""
+    cancellation: asyncio.CancelledError | None = None
+
+    async def perform(step: Step) -> Response | None:
+        nonlocal cancellation
+        task = asyncio.create_task(_aperform(step))
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if may_cut_off():
+                    task.cancel()
+        return task.result()
+
+    try:
+        return await arun(steps, perform)
+    finally:
+        if cancellation:
+            raise cancellation

@@ -36,6 +36,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from ._collections import BaseMap
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot
+from ._session import Handle
 from ._wire import FunkError, Steps, T, escape, unescape
 
 __all__ = ["FunkSaver"]
@@ -103,7 +104,7 @@ def _kept(records: dict[tuple[str, str], Any], rows: dict[str, bytes], keep: int
     return kept
 
 
-class FunkSaver(BaseCheckpointSaver[str]):
+class FunkSaver(Handle, BaseCheckpointSaver[str]):
     """Keeps the threads of a graph in an entity: `builder.compile(checkpointer=FunkSaver(entity))`.
 
     - **A long run in a job:** `FunkSaver(entity)`. Each operation commits the entity, with your own changes so far. So the job keeps its
@@ -140,7 +141,7 @@ class FunkSaver(BaseCheckpointSaver[str]):
         self._blocks: set[object] = set()
         # By thread and checkpoint: the newest checkpoint of the thread when this saver read or wrote that one.
         self._newest_seen: dict[tuple[str, str | None], str | None] = {}
-        self._session, self._is_snapshot = entity._session, entity._is_snapshot
+        self._origin, self._is_snapshot = entity._session, entity._is_snapshot
         self._commits = not (atomic or self._is_snapshot)
         self._threads = BaseMap(self._session, "langgraph", bytes, self._is_snapshot)
         self._uncommitted_bytes = 0
@@ -456,5 +457,5 @@ class FunkSaver(BaseCheckpointSaver[str]):
         self._newest_seen.clear()
         self._rows(thread).clear()
         self._threads.delete(thread)
-        self._session.generation += 1
+        self._session.generation = object()
         yield from ()

@@ -22,6 +22,7 @@ from . import _wire
 from ._client import Client
 from ._keys import Key, key_text
 from ._kind import Kind
+from ._tasks import logger
 from ._wire import FunkError, named, operation, query
 
 __all__ = ["Cluster", "program", "start"]
@@ -29,8 +30,12 @@ __all__ = ["Cluster", "program", "start"]
 # In seconds, and generous for a loaded machine.
 START_TIMEOUT = 180
 STOP_TIMEOUT = 30
+LISTING_TIMEOUT = 20
 POLL_INTERVAL = 0.1
 NOT_THE_OWNER = (410, 421, 502, 503, 504)
+
+# The unread signals that have failed a test, by cluster and job. Later tests on the same cluster find them too.
+_reported: set[tuple[str, str]] = set()
 
 
 def program() -> str:
@@ -113,6 +118,30 @@ class Cluster(Client):
                 raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'anything'}")
             time.sleep(POLL_INTERVAL)
 
+    def check_signals(self) -> None:
+        """Raises `AssertionError` if a job of a kind with `strict_jobs` has left a signal unread, and nothing has taken it. Each job fails one check.
+
+        The fixture `funk` and `start` call it at their end. Call it after each test that shares a cluster with others.
+        """
+        jobs = {(self.url, f"{job['kind']} {json.dumps(job.get('key'))} {json.dumps(job['job'])}") for job in self._unread() if job.get("reported")}
+        if new := sorted(jobs - _reported):
+            _reported.update(new)
+            advice = "register a handler with `.on_unread`, or call take_unread_signals()"
+            raise AssertionError(f"these jobs have left signals unread: {', '.join(job for _, job in new)}; {advice}")
+
+    def _unread(self) -> list[Any]:
+        """The jobs that have left signals unread. Empty if the cluster cannot tell, as when the test has killed it."""
+        try:
+            status = self.status()
+            running = [node for node in status["nodes"] if node["state"] == "running" and node.get("connect")]
+            if 2 * len(running) <= len(status["nodes"]):
+                return []
+            command = [program(), "state", "jobs", "--state", "unread", "--json", "--cluster", status["cluster"], "--connect", running[0]["connect"]]
+            return [*map(json.loads, subprocess.run(command, capture_output=True, check=True, timeout=LISTING_TIMEOUT).stdout.splitlines())]
+        except (OSError, FunkError, subprocess.SubprocessError, httpx2.TransportError) as error:
+            logger.warning("the check for unread signals has failed: %s", error)
+            return []
+
     def _transact(self, entity: str, *operations: str) -> Any:
         """Tries each node until it finds the owner."""
         deadline = time.monotonic() + self.retry_for
@@ -143,7 +172,7 @@ def start(
 ) -> Iterator[Cluster]:
     """Runs `funk dev ARGUMENTS` on free ports and temporary data: `start("-- uvicorn app:app --port {port}")`.
 
-    Use it in a `with` block, as for a fixture with a wider scope than `funk`.
+    Use it in a `with` block, as for a fixture with a wider scope than `funk`. The end of the block calls `Cluster.check_signals`.
     """
     with ExitStack() as cleanup:
         data = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="funk-"))
@@ -157,7 +186,8 @@ def start(
         ready: Future[dict[str, str]] = Future()
         threading.Thread(target=_read_events, args=(process, ready), daemon=True).start()
         event = ready.result(START_TIMEOUT)
-        yield cleanup.enter_context(Cluster(event["url"], event["console"]))
+        yield (cluster := cleanup.enter_context(Cluster(event["url"], event["console"])))
+        cluster.check_signals()
 
 
 def _read_events(process: subprocess.Popen[bytes], ready: Future[dict[str, str]]) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import payments
 import processes
+import tries
 from funk_cluster import AsyncEntity, ChangePage, Entity, FunkError, Kind, message
 from funk_cluster._tasks import Shutdown
 from opentelemetry import trace
@@ -64,7 +65,7 @@ notes = Kind("note")
 unregistered = Kind("unregistered")
 lists = Kind("list", Cart, version=2, migrate=from_v1)
 failed_pages: list[object] = []
-KINDS = [carts, stock, notes, lists, *payments.KINDS, *processes.KINDS]
+KINDS = [carts, stock, notes, lists, *payments.KINDS, *processes.KINDS, *tries.KINDS]
 
 
 @unregistered.on(Note)

@@ -132,8 +132,6 @@ async def doomed(job: AsyncJob, how: str) -> None:
             await job.update_once("fail", fail)
         assert len(set(await asyncio.gather(job.step("a", slowly), job.step("b", slowly)))) == 2
         raise GiveUp("went on")
-    if how == "overlap":
-        await job.step("outer", lambda _: job.update_once("inner", lambda value: value.append("half")))
     if how == "twice":
         await job.step("reserve", Hold, Hold)
     if how == "untyped":

@@ -1,0 +1,182 @@
+"""Tracks the branches of an attempt, which are tasks or threads. Only the language can see that all of them are blocked (rule W8).
+
+The logic is written once, as coroutines. For a `def` handler they block instead of suspending, so `complete` can run them in any thread.
+"""
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from . import _wire
+from ._mutex import Mutex
+from ._wire import Pause, Steps, T
+
+# In seconds: how long a branch may take from one step to the next.
+SETTLING_TIME = 0.002
+# A result needs several turns of the event loop to pass through nested tasks.
+SETTLING_TURNS = 20
+
+# The turn that the running code holds.
+_turn: ContextVar[object] = ContextVar("funk_turn", default=None)
+# In the action of a step: one item for each operation that the action awaits.
+nested_operations: ContextVar[list[None] | None] = ContextVar("funk_nested", default=None)
+
+
+def complete(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("only tasks suspend")
+
+
+async def beside(steps: Steps[T]) -> T:
+    """Runs what is no part of a transaction."""
+    return await _wire.arun(steps) if _wire.is_in_event_loop() else _wire.run(steps)
+
+
+async def pause(seconds: float, until: Future[Any] | None = None) -> None:
+    def steps() -> Steps[None]:
+        yield Pause(seconds, until)
+
+    await beside(steps())
+
+
+async def settle() -> None:
+    """Lets the other branches reach their next operation."""
+    for _ in range(SETTLING_TURNS * _wire.is_in_event_loop()):
+        await asyncio.sleep(0)
+    await pause(SETTLING_TIME)
+
+
+def retrieve(task: Any) -> None:
+    """Keeps asyncio from logging the exception of a task that nobody awaits any more."""
+    if not task.cancelled():
+        task.exception()
+
+
+async def shielded(work: Coroutine[Any, Any, None]) -> None:
+    if not _wire.is_in_event_loop():
+        return await work
+    task = asyncio.create_task(work)
+    task.add_done_callback(retrieve)
+    await asyncio.shield(task)
+
+
+class Branches:
+    def __init__(self) -> None:
+        # When an operation has last begun or ended.
+        self.active_at = time.monotonic()
+        self._lock = threading.RLock()
+        # Completed by `notify`. It exists only while a branch may wait for that.
+        self._changed: Future[None] | None = None
+        # The steps and waits that have begun and not ended, and how many of them are pending.
+        self._open = self._pending = 0
+        # Not fair, so that a step whose action awaits nothing overlaps no other.
+        self._turn = Mutex(is_fair=False)
+        self._turns = 0
+        # When each of the errors occurred that are about to be raised. The future completes once its error is the earliest.
+        self._raising: dict[Future[None], float] = {}
+
+    @property
+    def are_all_pending(self) -> bool:
+        return self._pending >= self._open
+
+    @property
+    def is_turn_free(self) -> bool:
+        return self._turn.holder is None
+
+    @property
+    def has_turn(self) -> bool:
+        return (own := _turn.get()) is not None and own is self._turn.holder
+
+    def notify(self, opened: int = 0, pending: int = 0) -> None:
+        with self._lock:
+            self._open += opened
+            if opened:
+                self.active_at = time.monotonic()
+            self._pending += pending
+            changed, self._changed = self._changed, None
+        if changed:
+            changed.set_result(None)
+
+    def next_change(self) -> Future[None]:
+        with self._lock:
+            self._changed = self._changed or Future()
+            return self._changed
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        if condition():
+            return
+        while (changed := self.next_change()) and not condition():
+            await pause(60, changed)
+
+    async def drained(self) -> None:
+        await self.until(lambda: self._open <= 0)
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Counts a step or a wait. The first one that an action awaits takes the place of the action's step."""
+        siblings = [None] if (nested := nested_operations.get()) is None else nested
+        self.notify(opened=bool(siblings))
+        siblings.append(None)
+        try:
+            yield
+        finally:
+            siblings.pop()
+            self.notify(opened=-bool(siblings))
+
+    @contextmanager
+    def pending(self) -> Iterator[None]:
+        self.notify(pending=1)
+        try:
+            yield
+        finally:
+            self.notify(pending=-1)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Keeps other branches from ending their transactions. That would release the entity's lock in the middle of an `update_once`."""
+        if self.has_turn:
+            yield
+            return
+        token = _turn.set(own := object())
+        try:
+            await beside(self._turn.acquire(own))
+            yield
+        finally:
+            _turn.reset(token)
+            self._turns += 1
+            self._turn.release(own)
+            self.notify()
+
+    async def await_earlier_errors(self, at: float) -> None:
+        """Holds an error back until other branches have got their stored results, and their errors from before this time (rule W6)."""
+        own: Future[None] = Future()
+        with self._lock:
+            self._raising[own] = at
+        try:
+            # Other branches cannot run while an update has the turn.
+            while _turn.get() is None and self._open > 1:
+                if not own.done() and self._earliest_error() is not own:
+                    await pause(60, own)
+                turns = self._turns
+                await settle()
+                if turns == self._turns and self._turn.is_unused and self._earliest_error() is own:
+                    break
+        finally:
+            with self._lock:
+                del self._raising[own]
+                self._turns += 1
+                if (earliest := self._earliest_error()) and not earliest.done():
+                    earliest.set_result(None)
+
+    def _earliest_error(self) -> Future[None] | None:
+        with self._lock:
+            return min(self._raising, key=self._raising.__getitem__, default=None)

@@ -1,0 +1,89 @@
+"""The options of a step, and the versions of its result."""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Unpack
+
+from pydantic_core import to_json
+
+from ._errors import reason_to_give_up
+from ._schema import PREFIX, Migrate
+from ._times import Duration, Retries, retry_policy, seconds
+from ._wire import EXCUSED, FunkError
+
+Retry = Callable[[Exception, int], bool | Duration]
+"""Takes the exception of a try and its number. Returns False to stop, True for the usual backoff, or the delay until the next try."""
+
+
+class StepOptions(Retries, total=False):
+    """A policy for retries, the `timeout` of each try, a function that decides on each `retry`, and one to `migrate` an older result."""
+
+    timeout: Duration | None
+    retry: Retry | None
+    migrate: Migrate | None
+
+
+@dataclass(frozen=True)
+class Options:
+    policy: Mapping[str, str] = field(default_factory=dict)
+    # In seconds.
+    timeout: float | None = None
+    retry: Retry | None = None
+    migrate: Migrate | None = None
+
+    @staticmethod
+    def parse(options: StepOptions) -> "Options":
+        if not options:
+            return NO_OPTIONS
+        if unknown := sorted(options.keys() - StepOptions.__optional_keys__):
+            raise TypeError(f"a step has no option {unknown[0]}; use attempts, backoff, max_backoff, timeout, retry and migrate")
+        timeout = None if (duration := options.get("timeout")) is None else float(seconds(duration))
+        if timeout is not None and not timeout > 0:
+            raise ValueError("the timeout of a step must be positive")
+        policy = retry_policy({name: value for name, value in options.items() if name in Retries.__optional_keys__})
+        return Options(policy, None if timeout == float("inf") else timeout, options.get("retry"), options.get("migrate"))
+
+    def parameters_after(self, error: Exception, try_number: int) -> Mapping[str, str]:
+        """The parameters of the request that reports this error. Without any, the proxy does not retry the step."""
+        if reason_to_give_up(error):
+            return {}
+        if not self.retry:
+            return self.policy
+        decision = self.retry(error, try_number)
+        if isinstance(decision, bool):
+            return {**self.policy, "retry": str(decision).lower()}
+        if not isinstance(decision, int | float | timedelta):
+            raise TypeError(f"`retry` must return False, True or a delay, not {decision!r}")
+        # A delay until a given time is negative once that time has passed.
+        return {**self.policy, "delay": seconds(max(float(seconds(decision)), 0))}
+
+
+NO_OPTIONS = Options()
+
+
+class Step:
+    """A step of a race, with the arguments of `Job.step`: `steps={"score": Step(model.score, Score, timeout=10, attempts=3)}`."""
+
+    def __init__(self, action: Callable[[str], Any], model: Any = Any, **options: Unpack[StepOptions]) -> None:
+        self._arguments = action, model, Options.parse(options)
+
+
+def with_version(version: int, result: bytes) -> bytes:
+    """Version 1 needs no line, unless the result is bytes that look like one."""
+    return b"funk:v%d\n%b" % (version, result) if version > 1 or PREFIX.match(result) else result
+
+
+def in_version(version: int, stored: bytes, model: Any, migrate: Migrate | None) -> bytes:
+    """The stored result, as this version of the job reads it."""
+    written, result = (int(prefix[1]), stored[prefix.end() :]) if (prefix := PREFIX.match(stored)) else (1, stored)
+    if written > version:
+        raise newer_version("a result of the job has", written, version)
+    if written == version or not migrate:
+        return result
+    return bytes(migrate(written, result)) if model is bytes else to_json(migrate(written, json.loads(result)))
+
+
+def newer_version(subject: str, found: int, known: int) -> FunkError:
+    return FunkError(EXCUSED, f"{subject} version {found}, but this program knows only {known}; complete the rollout of the newer program")
