@@ -54,7 +54,7 @@ async def wake(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> list[int]
     return await woken
 
 
-flows.job("short")(short)
+flows.job("short", mark_steps=bool(os.environ.get("MARK_STEPS")))(short)
 flows.job("long")(long)
 app = FastAPI()
 install(app, [flows])

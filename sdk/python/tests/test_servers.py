@@ -36,7 +36,8 @@ def test_a_client_cannot_change_the_path_that_the_server_routes_by(server: Clust
 
 @pytest.mark.parametrize("path", ["/inbox%0A", "/timer%0A", "/job%0A"])
 def test_a_line_feed_does_not_hide_a_reserved_path(fastapi: Cluster, path: str) -> None:
-    response = fastapi.post(path, json={"count": 1})
+    # After rejecting a request with an unread body, the proxy may close the connection that the next test reuses.
+    response = fastapi.post(path)
     assert (response.status_code, response.headers.get("funk-executed")) == (403, "no")
 
 

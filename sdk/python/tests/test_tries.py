@@ -91,6 +91,13 @@ def test_a_resumed_job_repeats_no_stored_step_and_keeps_its_ids(key: str, kind: 
     assert len({id for *_, id in runs}) == 2
 
 
+def test_a_plain_step_without_a_mark_needs_no_request_and_has_its_usual_id(key: str) -> None:
+    runs, has_begun = run(key, "unmarked", attempts=2)
+    tries = [["first", True, 1], ["second", False, 1], ["xxxxxxx", False, 1], ["xxxxxxx", True, 2], ["options", True, 1], ["changed", True, 1]]
+    assert ([one[:3] for one in runs], runs[2][3], has_begun) == (tries, runs[3][3], True)
+    assert notes(key) == ["first", "second", "xxxxxxx", "options", "own", "changed"]
+
+
 def leave_unread(kind: Kind, key: str) -> None:
     with transaction(key, kind=kind) as entity:
         entity.start_job("deaf")

@@ -15,13 +15,14 @@ from ._codec import Codec, load
 from ._due import WAIT, Due
 from ._errors import CutOff, GiveUp, StepConflict, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._mutex import Mutex
+from ._permits import PERMITTED, Permit
 from ._replay import Replay
 from ._schema import Migrate
 from ._session import Session, Suspended
 from ._steps import NO_OPTIONS, Options, Step, in_version, with_version
 from ._tasks import logger, start_thread
 from ._tries import CONFLICT, Try
-from ._wire import EXCUSED, FunkError, Steps, T, body_of, named, operation, query
+from ._wire import EXCUSED, MAX_NAME_BYTES, FunkError, Steps, T, body_of, named, operation, query
 
 Reply = dict[str, Any]
 Action = Callable[[str], Any]
@@ -44,13 +45,21 @@ def needs_tries(feature: str) -> FunkError:
     return FunkError(EXCUSED, f"{feature} needs `funk proxy` 0.1.4 or later on all nodes")
 
 
+def _check_in_race(lost: Future[None] | None) -> None:
+    """A race ends under the turn. So a loser that checks this under the turn commits nothing afterwards."""
+    if lost is not None and lost.done():
+        raise asyncio.CancelledError
+
+
 class Attempt:
-    def __init__(self, session: Session, version: int = 1) -> None:
+    def __init__(self, session: Session, version: int = 1, *, marks_steps: bool = True) -> None:
         session.has_branches = True
         self._session = session
         # The version of the job in this program.
         self._version = version
         self._is_strict = bool(session.kind and session.kind._has_strict_jobs)
+        self._wants_permits = session.has_tries and not marks_steps
+        self._permit: Permit | None = None
         self._branches = Branches()
         # Guards the names of the steps and of the wait that have begun and not ended.
         self._lock = threading.RLock()
@@ -100,8 +109,7 @@ class Attempt:
         """Stops abandoned code, and leaves the attempt alone."""
         if isinstance(own := self._session.current, Try):
             own.check_running()
-        if lost is not None and lost.done():
-            raise asyncio.CancelledError
+        _check_in_race(lost)
 
     def _check_separable(self, own: Session) -> None:
         """Precedes the end of a transaction. A proxy without tries has only one, so this would also end those of other tries."""
@@ -137,6 +145,8 @@ class Attempt:
         async with self._branches.turn():
             self._check_wanted()
             self._check_separable(own)
+            # This commit may cancel or replace the job.
+            self._permit = None
             await self._run(own, own.end(how))
 
     def encode(self, name: str, model: Any, result: object, *, has_version: bool = False) -> bytes:
@@ -190,7 +200,7 @@ class Attempt:
         def is_idle() -> bool:
             if is_branch and not self._has_returned and time.monotonic() < self._branches.active_at + BRANCH_TIME:
                 return False
-            return self._branches.are_all_pending and not is_due() and not session.is_busy
+            return self._branches.are_all_pending and not (is_due() or session.is_busy or self._is_abandoned(lost))
 
         def may_ask() -> bool:
             """Asking must not commit half of another branch's transaction."""
@@ -233,6 +243,8 @@ class Attempt:
         self, name: str, action: Action, model: Any, options: Options = NO_OPTIONS, *, is_update: bool = False, lost: Future[None] | None = None
     ) -> Any:
         """In a thread, the future `lost` takes the place of a cancellation."""
+        with self._lock:
+            permit, self._permit = self._permit, None
         if self._branches.is_turn_free and not self.error and (data := self._take_replayed(name)) is not None:
             self._branches.active_at = time.monotonic()
             return self.decode(model, data, has_version=True, migrate=options.migrate)
@@ -250,7 +262,7 @@ class Attempt:
                 self._replayed_errors.discard(name)
             try:
                 async with self._branches.turn() if is_update else nullcontext():
-                    data = await self._outcome(name, path, action, model, options, lost)
+                    data = await self._outcome(name, path, action, model, options, lost, permit)
                 self._replay.note_ended("steps", name)
                 return self.decode(model, data, has_version=True, migrate=options.migrate)
             except (Exception, asyncio.CancelledError) as error:
@@ -266,7 +278,12 @@ class Attempt:
     def _take_replayed(self, name: str) -> bytes | None:
         return self._replay.take_result(name) if self._session.current.is_settled else None
 
-    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None) -> bytes:
+    def _may_skip_begin(self, name: str, options: Options) -> bool:
+        """Whether the request that begins this step would find no outcome, and commit nothing but its mark."""
+        is_plain = options is NO_OPTIONS and nested_operations.get() is None and len(name) <= MAX_NAME_BYTES
+        return is_plain and self._branches.is_alone and self._session.is_settled and not self._raised and self._replay.is_new(name)
+
+    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes:
         """Tries the step until it has a result, or an error that the job gets."""
         session = self._session
         begin = path + "?errors=true" * session.has_workflows + "&tries=true" * session.has_tries
@@ -274,7 +291,10 @@ class Attempt:
             # Another branch may have had the turn when this step was called.
             if (data := self._take_replayed(name)) is not None:
                 return data
-            reply = await self._commit("POST", begin)
+            if permit and not permit.has_expired and self._may_skip_begin(name, options):
+                reply = {"status": NOT_STORED, "text": f"{permit.step_id(name)} 1"}
+            else:
+                reply = await self._begin(begin, lost)
         while reply["status"] in (PENDING, NOT_STORED):
             self._check_wanted(lost)
             if reply["status"] == PENDING:
@@ -283,22 +303,27 @@ class Attempt:
             session.tries.add(own := Try(session, name, body_of(reply)))
             try:
                 data = self.encode(name, model, await self._act(own, action, options.timeout, lost), has_version=True)
-                await self._finish(own, data)
+                await self._finish(own, data, lost)
                 return data
             except Exception as error:
-                failure = await self._fail(own, error, options)
+                failure = await self._fail(own, error, options, lost)
             finally:
                 await self._close(own)
             if failure:
                 raised, at = failure
                 await self._branches.await_earlier_errors(at)
                 raise raised
-            reply = await self._commit("POST", begin, is_repeated=True)
+            reply = await self._begin(begin, lost, is_repeated=True)
         if reply["status"] == FAILED:
             self._recorded.add(name)
             self._replayed_errors.add(name)
             raise await self._stored_error(body_of(reply), lost)
         return body_of(reply)
+
+    async def _begin(self, path: str, lost: Future[None] | None, *, is_repeated: bool = False) -> Reply:
+        async with self._branches.turn():
+            _check_in_race(lost)
+            return await self._commit("POST", path, is_repeated=is_repeated)
 
     async def _act(self, own: Try, action: Action, timeout: float | None, lost: Future[None] | None) -> Any:
         nested: list[None] = []
@@ -316,13 +341,16 @@ class Attempt:
         session = self._session
         return len(session.tries) == 1 and (session.is_used_without_context or not session.has_tries)
 
-    async def _finish(self, own: Try, data: bytes) -> None:
+    async def _finish(self, own: Try, data: bytes, lost: Future[None] | None) -> None:
+        result = operation("PUT", f"/steps/{own.name}" + "?next=true" * self._wants_permits, data)
         async with self._branches.turn():
-            reply = await self._send(own, own.finish(operation("PUT", f"/steps/{own.name}", data), takes_along=self._shares_transaction()))
+            _check_in_race(lost)
+            reply = await self._send(own, own.finish(result, takes_along=self._shares_transaction()))
+            self._permit = Permit(body_of(reply)) if reply["status"] == PERMITTED else None
         if reply["status"] == CONFLICT:
             raise StepConflict(f"the step {own.name!r} has changed the entity, but what it had read is outdated; use update_once()")
 
-    async def _fail(self, own: Try, error: Exception, options: Options) -> tuple[Exception, float] | None:
+    async def _fail(self, own: Try, error: Exception, options: Options, lost: Future[None] | None) -> tuple[Exception, float] | None:
         """Reports the error of a try. Returns what the job gets and when it has occurred, or None if the step is retried."""
         session = self._session
         if session.is_waiting:
@@ -341,8 +369,10 @@ class Attempt:
             parameters = options.parameters_after(error, own.number)
             stored = b"" if isinstance(error, NotYet) else store_error(error)
         report = operation("PUT", f"/steps/{own.name}/error" + query(parameters).removesuffix("?"), stored)
-        if (await self._send(own, own.report(report)))["status"] == PENDING:
-            return None
+        async with self._branches.turn():
+            _check_in_race(lost)
+            if (await self._send(own, own.report(report)))["status"] == PENDING:
+                return None
         self._recorded.add(own.name)
         return self._copy(error, stored) if self._is_strict else error, time_of_error(stored)
 
@@ -390,7 +420,7 @@ class Attempt:
                 with self._branches.pending():
                     await beside(self._watching.acquire(name, unless=lambda: name in self._due.names or self._is_abandoned(lost)))
             await self._idle(name, since, lost=lost)
-            return await self._commit("POST", path, is_repeated=True)
+            return await self._begin(path, lost, is_repeated=True)
         finally:
             self._watching.release(name)
 
@@ -403,44 +433,65 @@ class Attempt:
             await self._branches.await_earlier_errors(at)
         return error
 
-    async def wait(self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool) -> Reply:
-        """`start` is called if the wait is pending. Its result says when to ask again at once."""
-        session = self._session
+    async def wait(self, resource: str, name: str, after: str | None) -> Reply:
         with self._opened():
-            with self._or_abort(), self._lock:
-                self._replay.check_unused(resource, name)
-                skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
-                path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true" if session.has_workflows else None}).removesuffix("?")
-                if self._wait is not None:
-                    advice = "use race() for the first of them, or wait for one after the other"
-                    raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
-                if self._branches.is_turn_free and session.current.is_settled and (replayed := self._replay.take_wait(resource, name)):
-                    self._replay.note_ended(resource, name)
-                    return replayed
-                self._wait = name
-            try:
-                # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
-                if session.current.has_callbacks:
-                    await self._commit("POST", "/commit")
-                is_due = None
-                while (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] == PENDING:
-                    await self._idle(WAIT, time.monotonic(), is_due := is_due or start())
-            except (asyncio.CancelledError, FunkError):
-                # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
-                self._replay.stop()
-                session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
-                raise
-            finally:
-                self._wait = None
-            if reply["status"] == WAITING:
-                session.is_waiting = True
-                raise Suspended
-            self._replay.note_ended(resource, name)
-            return reply
+            return await self._await_outcome(resource, name, after)
+
+    async def _await_outcome(
+        self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool, end: Callable[[], None] = lambda: None
+    ) -> Reply:
+        """`start` is called if the wait is pending. Its result says when to ask again at once. `end` is called with the outcome, under the turn."""
+        session = self._session
+        with self._or_abort(), self._lock:
+            self._permit = None
+            self._replay.check_unused(resource, name)
+            skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
+            path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true" if session.has_workflows else None}).removesuffix("?")
+            if self._wait is not None:
+                advice = "use race() for the first of them, or wait for one after the other"
+                raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
+            if self._branches.is_turn_free and session.current.is_settled and (replayed := self._replay.take_wait(resource, name)):
+                self._replay.note_ended(resource, name)
+                return replayed
+            self._wait = name
+        try:
+            # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
+            if session.current.has_callbacks:
+                await self._commit("POST", "/commit")
+            is_due = None
+            while True:
+                async with self._branches.turn():
+                    if (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] != PENDING:
+                        end()
+                        break
+                await self._idle(WAIT, time.monotonic(), is_due := is_due or start())
+        except (asyncio.CancelledError, FunkError):
+            # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
+            self._replay.stop()
+            session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
+            raise
+        finally:
+            self._wait = None
+        if reply["status"] == WAITING:
+            session.is_waiting = True
+            raise Suspended
+        self._replay.note_ended(resource, name)
+        return reply
 
     async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner. One that is a step has its result as `value`."""
         self.require_workflows()
+        # The race counts as open until its losers have ended. One that backs off could otherwise suspend the attempt.
+        with self._opened():
+            winner = await self._run_race(name, sources, steps, after)
+        if winner and winner["type"] == "step" and "value" not in winner:
+            if winner["name"] not in steps:
+                self.abort(FunkError(EXCUSED, f"the step {winner['name']!r} has won the race {name!r}, which no longer has it"))
+            winner["value"] = await self.step(winner["name"], *steps[winner["name"]]._arguments)
+        return winner
+
+    async def _run_race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
+        """The winner has no `value` if an earlier attempt has run it."""
         started: dict[str, Any] = {}
         lost: Future[None] = Future()
 
@@ -449,7 +500,7 @@ class Attempt:
             nested_operations.set([])
             return await self.step(step, *steps[step]._arguments, lost=lost)
 
-        def end(task: Any) -> None:
+        def note_done(task: Any) -> None:
             retrieve(task)
             self._branches.notify(opened=-1)
 
@@ -459,26 +510,26 @@ class Attempt:
                 # Counted from now, because its task or thread may be slow to start.
                 self._branches.notify(opened=1)
                 started[step] = asyncio.create_task(run(step)) if _wire.is_in_event_loop() else start_thread(complete, run(step))
-                started[step].add_done_callback(end)
+                started[step].add_done_callback(note_done)
             return lambda: any(task.done() for task in started.values())
 
+        def end() -> None:
+            if not lost.done():
+                lost.set_result(None)
+
         try:
-            reply = await self.wait("races", name, after, json.dumps(sources).encode(), start)
+            reply = await self._await_outcome("races", name, after, json.dumps(sources).encode(), start, end)
             if reply["status"] == TIMED_OUT:
                 return None
             winner: Reply = json.loads(body_of(reply))
-            if winner["type"] != "step":
+            if winner["type"] != "step" or (task := started.get(winner["name"])) is None:
                 return winner
-            if winner["name"] not in steps:
-                self.abort(FunkError(EXCUSED, f"the step {winner['name']!r} has won the race {name!r}, which no longer has it"))
-            if (task := started.get(winner["name"])) is None:
-                return winner | {"value": await self.step(winner["name"], *steps[winner["name"]]._arguments)}
             await self._branches.until(task.done)
             if self.error:
                 raise Suspended
             return winner | {"value": task.result()}
         finally:
-            lost.set_result(None)
+            end()
             if losers := {step: task for step, task in started.items() if not task.done()}:
                 for task in losers.values():
                     task.cancel()

@@ -89,6 +89,11 @@ class Branches:
         return self._pending >= self._open
 
     @property
+    def is_alone(self) -> bool:
+        """Whether the caller's operation is the only open one."""
+        return self._open == 1
+
+    @property
     def is_turn_free(self) -> bool:
         return self._turn.holder is None
 

@@ -4,7 +4,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, Unpack, overload
 
 from . import _messages, _running, _wire
 from ._calls import OutgoingCall
@@ -38,6 +38,11 @@ PARAMETERS = {
     "signal": ("entity", "signal"),
     "page": ("page",),
 }
+
+
+class JobOptions(NamedTuple):
+    version: int
+    marks_steps: bool
 
 
 class Kind(Generic[V_co]):
@@ -78,7 +83,7 @@ class Kind(Generic[V_co]):
         self._convert_key = key
         self._schema = Schema(f"the value of this {name}", version, migrate)
         self._has_strict_jobs = strict_jobs
-        self._job_versions: dict[str, int] = {}
+        self._jobs: dict[str, JobOptions] = {}
         # By `timer`, `job`, `message`, `rejection`, `failure` or `signal`, and name.
         self._handlers: dict[tuple[str, str], Handler] = {}
         self._messages: dict[str, type] = {}
@@ -113,18 +118,20 @@ class Kind(Generic[V_co]):
         """Registers `handler(entity)` for the timers `NAME` and `NAME:ANYTHING`. A second parameter gets what follows the colon."""
         return self._registrar("timer", _plain(name))
 
-    def job(self, name: str, *, version: int = 1) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
+    def job(self, name: str, *, version: int = 1, mark_steps: bool = True) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
         """Registers `handler(job)` for the jobs `NAME` and `NAME:ANYTHING`. It gets an `AsyncJob` or a `Job`, which has steps and waits.
 
         The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
 
         Raise `version` when waiting jobs must tell the new code from the old. `job.version` is the one under which a job began, and a step's
         `migrate` converts its older results. An older program leaves the jobs of a newer version alone.
+
+        With `mark_steps=False`, a plain step that follows another costs one request and one commit. `begun` then reports every step as begun.
         """
         if not 1 <= version <= MAX_VERSION:
             raise ValueError(f"the version of the job {name} must be from 1 to {MAX_VERSION}")
         if ("job", name) not in self._handlers:
-            self._job_versions[name] = version
+            self._jobs[name] = JobOptions(version, mark_steps)
         return self._registrar("job", _plain(name))
 
     @overload
@@ -322,8 +329,8 @@ class Kind(Generic[V_co]):
         """What the proxy is to do with a signal that its job does not read."""
         return "hand_back" if self._on_unread else "report" if self._has_strict_jobs else None
 
-    def _job_version(self, name: str) -> int:
-        return self._job_versions[name.partition(":")[0]]
+    def _job_options(self, name: str) -> JobOptions:
+        return self._jobs[name.partition(":")[0]]
 
     def _handler(self, work: str, name: str) -> Handler:
         name = name if work in PARAMETERS else name.partition(":")[0]

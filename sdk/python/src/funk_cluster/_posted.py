@@ -148,7 +148,7 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
         own = kind._handler("job", name)
     except FunkError as error:
         raise FunkError(EXCUSED, error.message) from None
-    version = kind._job_version(name)
+    version, marks_steps = kind._job_options(name)
     first_version = await _first_version(session, header("funk-job-version"), version)
     if not (handler := kind._on_job_failed if failure else own):
         if session.has_tries:
@@ -157,7 +157,7 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
     if earlier := _attempts.get((kind.name, session.key, name)):
         with suppress(TimeoutError):
             await asyncio.wait_for(earlier.drained(), MAX_OVERLAP_WAIT)
-    attempt = _attempts[kind.name, session.key, name] = Attempt(session, version)
+    attempt = _attempts[kind.name, session.key, name] = Attempt(session, version, marks_steps=marks_steps or bool(failure))
     if header("funk-replay"):
         await attempt.load_replay()
     arguments = [failure] if failure else _suffix(handler, name)

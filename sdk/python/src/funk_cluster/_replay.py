@@ -13,6 +13,8 @@ class Replay:
         self._rows: dict[str, bytes] = {}
         # The proxy does not learn what is replayed, so it can neither reject a second use of a name, nor count the events.
         self._used: set[str] = set()
+        self._races: set[str] = set()
+        self._has_stopped = False
         self.event_counts: Counter[str] = Counter()
 
     def add(self, page: Any) -> None:
@@ -23,6 +25,11 @@ class Replay:
     def stop(self) -> None:
         """Leaves all further outcomes to the proxy, as after an error that it must store when the job continues."""
         self._rows.clear()
+        self._has_stopped = True
+
+    def is_new(self, step: str) -> bool:
+        """Whether this name is known to have no result, and to be unused."""
+        return not (self._has_stopped or step in self._used or step in self._races or f"step/{step}" in self._rows)
 
     def take_result(self, step: str) -> bytes | None:
         if step in self._used or (result := self._rows.pop(f"step/{step}", None)) is None:
@@ -47,5 +54,7 @@ class Replay:
         if resource == "events":
             self.event_counts[name] += 1
         # A race that a step has failed may run again.
-        elif resource != "races":
+        elif resource == "races":
+            self._races.add(name)
+        else:
             self._used.add(name)

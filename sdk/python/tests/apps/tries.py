@@ -10,9 +10,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
 
-from funk_cluster import AsyncJob, Entity, FunkError, GiveUp, Job, Kind, Step, StepConflict, StepTimeout, UnreadSignal
+from funk_cluster import AsyncJob, Entity, FunkError, GiveUp, Job, Kind, Step, StepConflict, StepTimeout, UnreadSignal, _permits
 
 DAY = 86_400
+# A loaded machine must not let a permit expire.
+_permits.PERMIT_LIFETIME = DAY
 
 trials = Kind("trial", int, strict_jobs=True)
 # Only this one has handlers of failures and of unread signals.
@@ -233,6 +235,31 @@ def classify(job: Job[int]) -> None:
             runs[job.key].append(error.details)
         except RuntimeError as dropped:
             job.set_result([*runs[job.key], str(dropped)])
+
+
+@trials.job("unmarked", mark_steps=False)
+async def unmarked(job: AsyncJob[int]) -> None:
+    """Records for each try whether it has needed a request. The first attempt ends with the error of a step that has needed none."""
+    long_name = "x" * 128
+
+    async def step(name: str, **options: Any) -> None:
+        has_waited = asyncio.Event()
+        asyncio.get_running_loop().call_soon(has_waited.set)
+
+        def action(id: str) -> None:
+            runs[job.key].append([name[:7], has_waited.is_set(), job.try_number, id])
+            note(job, name[:7])
+            if name == long_name and job.try_number == 1:
+                raise ConnectionError
+
+        await job.step(name, action, **options)
+
+    for name in ("first", "second", long_name):
+        await step(name)
+    await step("options", timeout=DAY)
+    note(job, "own")
+    await step("changed")
+    job.set_result([runs[job.key], await job.begun("never") is not None])
 
 
 @trials.job("ship")
