@@ -19,7 +19,7 @@ async function addUp(job, steps) {
   return sum;
 }
 
-flows.job('short', async (job) => job.setResult(await addUp(job, 5)));
+flows.job('short', async (job) => job.setResult(await addUp(job, 5)), { markSteps: Boolean(process.env.MARK_STEPS) });
 
 flows.job('long', async (job, steps) => {
   const attempt = ++attempts;

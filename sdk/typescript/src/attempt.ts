@@ -5,7 +5,8 @@ import { Due, WAIT } from './due.js';
 import { FunkError } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict } from './failures.js';
 import { logIfIgnored } from './ignored.js';
-import { bodyOf, checkName, never, operation, request, requireV2, run, type Reply, type Stored } from './protocol.js';
+import { Permits } from './permits.js';
+import { bodyOf, checkName, isValidName, never, operation, request, requireV2, run, type Reply, type Stored } from './protocol.js';
 import { Replay } from './replay.js';
 import { decodeResult, encodeResult, type Reading } from './results.js';
 import { CONFLICT, type Session } from './session.js';
@@ -13,7 +14,9 @@ import { loadError, storeError, type Failure } from './stored-errors.js';
 import type { Transaction } from './transaction.js';
 import { enclosingTry, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
 
-const [STORED, FAILED, PENDING] = [200, 203, 205];
+const [STORED, BEGUN, FAILED, PENDING] = [200, 201, 203, 205];
+/** The reply to a result that permits the next step. */
+const PERMITTED = 200;
 /** The proxy keeps no more of a reason. */
 const MAX_REASON_CHARACTERS = 1024;
 /** How long an attempt waits for the steps of one that was stopped. An action may ignore its signal, and hang. */
@@ -40,6 +43,8 @@ export interface Setup {
   /** The version in which this program has the job. */
   version: number;
   isStrict: boolean;
+  /** Whether each step must be marked as begun before its action runs. */
+  marksSteps: boolean;
 }
 
 /** Where a step is called. */
@@ -77,6 +82,8 @@ export class Attempt {
   readonly #throwing = new Set<Failure>();
   readonly #replay = new Replay();
   readonly #due: Due;
+  /** Set while steps may begin without a mark. */
+  #permits: Permits | undefined;
   #hasReturned = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
@@ -90,7 +97,12 @@ export class Attempt {
     session.hasTries = setup.hasTries;
     session.currentTry = () => this.#caller()?.transaction;
     session.requireTries = (feature) => this.requireTries(feature);
-    session.onEnd = session.onSuspend = () => this.#notify();
+    session.onEnd = session.onSuspend = () => {
+      // That commit may have ended the job.
+      this.#permits?.drop();
+      this.#notify();
+    };
+    this.#permits = setup.hasTries && !setup.marksSteps ? new Permits() : undefined;
     this.#due = new Due(session.url, setup.hasTries, () => [...this.#pending.keys()], () => this.#notify());
   }
 
@@ -311,7 +323,7 @@ export class Attempt {
     const query = setup.hasTries ? '?errors=true&tries=true' : setup.hasWorkflows ? '?errors=true' : '';
     const begin = () => session[isFirst ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
     this.#due.forget(name);
-    const begun = await this.#send(begin, cancel, update);
+    const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
     if (begun.status === PENDING) return 'pending';
     if (begun.status === STORED) return { result: await this.decodeResult(name, bodyOf(begun), plan) };
     if (begun.status === FAILED) return this.decode(bodyOf(begun), { decode: (stored) => ({ ...loadError(stored, setup.isStrict), isReplayed: true }) });
@@ -321,8 +333,10 @@ export class Attempt {
       cancel?.throwIfAborted();
       const stored = this.encode(name, result, plan.codec, setup.version);
       current.hasResult = true;
-      const finish = () => session.finishTry(current.transaction, `/steps/${name}`, stored, !this.#failure && !this.#hasReturned);
+      const path = `/steps/${name}${this.#permits ? '?next=true' : ''}`;
+      const finish = () => session.finishTry(current.transaction, path, stored, !this.#failure && !this.#hasReturned);
       const reply = await this.#send(finish, cancel, update);
+      if (reply.status === PERMITTED && this.#open === 1) this.#permits?.grant(String(bodyOf(reply)));
       if (reply.status !== CONFLICT) return { result };
       throw new StepConflict(`the step "${name}" cannot store its changes: ${String(bodyOf(reply)).trim()}`);
     } catch (error) {
@@ -330,6 +344,15 @@ export class Attempt {
       current.transaction.isClosed = true;
       return await this.#report(current, plan, error, cancel).finally(() => this.#discard(current));
     }
+  }
+
+  /** The reply that the proxy would give to the beginning of a step, if a permit proves that. */
+  #beginWithPermit<R>({ name, policy, timeout, retry, isUpdate }: StepPlan<R>): Reply | undefined {
+    const id = this.#permits?.take(name);
+    if (id === undefined || policy || timeout || retry || isUpdate) return undefined;
+    // A step in a race or inside another is never the only open operation.
+    if (this.#open > 1 || !this.#canReplay() || this.#replay.result(name)) return undefined;
+    return isValidName(name) ? { status: BEGUN, text: `${id} 1` } : undefined;
   }
 
   async #act<R>(current: Try, plan: StepPlan<R>, cancel: AbortSignal | undefined): Promise<R> {
@@ -371,6 +394,8 @@ export class Attempt {
     if (failed.update && failed.transaction.isShared) await this.orAbort(() => session.end('rollback', session.own));
     if (!setup.hasWorkflows) return { error, at };
     this.#replay.stop();
+    // Only the proxy now knows which steps have results.
+    this.#permits = undefined;
     const [parameters, body] = await this.orAbort(() => [
       reasonToGiveUp(error) === undefined ? retryParameters(plan, error, failed.number) : '',
       error === NOT_YET ? '' : storeError({ error, at }, setup.isStrict),
@@ -428,6 +453,7 @@ export class Attempt {
       const misuse = this.#replay.misuse(resource, name);
       if (misuse) throw misuse;
       this.#wait = name;
+      this.#permits?.take(name);
       const parameters = [time(), hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, hasWorkflows && 'poll=true'].filter(Boolean).join('&');
       return this.path(resource, name) + (parameters && `?${parameters}`);
     } catch (error) {

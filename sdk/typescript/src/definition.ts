@@ -34,6 +34,11 @@ export interface KindOptions<T> extends Versioning<T> {
   strictJobs?: boolean;
 }
 
+interface JobSettings {
+  version: number;
+  markSteps: boolean;
+}
+
 /** The terms of a value. `undefined` stands for none. */
 export type Derive<T, K> = (value: T) => readonly K[] | ReadonlySet<K> | undefined;
 
@@ -57,7 +62,7 @@ export class Definition<T> {
   onJobFailed: Handler | undefined;
   onUnread: Handler | undefined;
   /** By the name under which each job is registered. */
-  readonly jobVersions = new Map<string, number>();
+  readonly jobs = new Map<string, JobSettings>();
   readonly indexes = new Map<string, { version: number; derive: Derive<T, Term> }>();
   readonly readers = new Map<string, Reader>();
   readonly #handlers = new Map<string, Handler>();
@@ -145,8 +150,8 @@ export class Definition<T> {
     return this.#handlers.get(`${work} ${name}`) ?? this.#handlers.get(`${work} ${general}`);
   }
 
-  jobVersion(name: string): number {
-    return this.jobVersions.get(name) ?? this.jobVersions.get(name.split(':')[0] ?? '') ?? 1;
+  jobSettings(name: string): JobSettings {
+    return this.jobs.get(name) ?? this.jobs.get(name.split(':')[0] ?? '') ?? { version: 1, markSteps: true };
   }
 
   handler(work: Work, name: string): Handler {

@@ -21,6 +21,12 @@ const POLL_POLICY = { maxBackoff: 30 };
 export interface JobOptions {
   /** The version of its code: 1 by default. Raise it when a step's result changes its type, or when only new jobs are to take a new path. */
   version?: number;
+  /**
+   * With `false`, a plain step that directly follows another costs one request and one commit, and not two of each.
+   *
+   * `begun` may then report steps that have never run. So use it only for a job that has nothing to undo.
+   */
+  markSteps?: boolean;
 }
 
 /** How the result of a step is stored and read. */
@@ -61,7 +67,7 @@ export interface Race<V> {
 
 /** Takes a codec or options. */
 function readingOf<R>(options: Codec<R> | ResultOptions<R>): Reading<R> {
-  return 'encode' in options ? { codec: options } : { codec: options.codec ?? (resultJson as Codec<R>), migrate: options.migrate };
+  return 'decode' in options ? { codec: options } : { codec: options.codec ?? (resultJson as Codec<R>), migrate: options.migrate };
 }
 
 function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOptions<R>, defaultCodec = resultJson as Codec<R>): StepPlan<R> {

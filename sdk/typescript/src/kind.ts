@@ -192,10 +192,10 @@ export class Kind<T = unknown> {
   }
 
   /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work. */
-  job(name: string, handler: (job: Job<T>, suffix: string) => unknown, { version = 1 }: JobOptions = {}): this {
+  job(name: string, handler: (job: Job<T>, suffix: string) => unknown, { version = 1, markSteps = true }: JobOptions = {}): this {
     checkVersion(`the job ${name}`, version);
     this.definition.register('job', checkName(name), handler);
-    this.definition.jobVersions.set(name, version);
+    this.definition.jobs.set(name, { version, markSteps });
     return this;
   }
 

@@ -39,12 +39,14 @@ const EXCUSED = 501;
 
 function openAttempt(definition: Definition<unknown>, session: Session, headers: AnyHeaders, job: string): Attempt {
   const has = (name: string) => header(headers, name) !== undefined;
+  const { version, markSteps } = definition.jobSettings(job);
   return new Attempt(session, {
     hasWorkflows: has('funk-steps'),
     hasReplay: has('funk-replay'),
     hasTries: has('funk-tries'),
     begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
-    version: definition.jobVersion(job),
+    version,
+    marksSteps: markSteps || has('funk-failure'),
     isStrict: definition.hasStrictJobs,
   });
 }

@@ -134,8 +134,13 @@ export function changesHeader(operations: string[]): string | undefined {
 }
 
 /** The proxy does not decode names, so `/` or `?` in one would select another operation. */
+const isName = (name: string) => typeof name === 'string' && /^[!-~]+$/.test(name) && !/[/?]/.test(name);
+
+/** Whether the proxy would accept it for a new step. */
+export const isValidName = (name: string): boolean => isName(name) && name.length <= MAX_NAME_BYTES;
+
 export function checkName(name: string): string {
-  if (typeof name === 'string' && /^[!-~]+$/.test(name) && !/[/?]/.test(name)) return name;
+  if (isName(name)) return name;
   throw new TypeError(`the name ${JSON.stringify(name)} must be visible ASCII without "/" and "?"; try encodeURIComponent`);
 }
 

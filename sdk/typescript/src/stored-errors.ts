@@ -26,7 +26,7 @@ export interface Failure {
   at: number;
 }
 
-/** An object has its fields, the names of its classes, and in a strict kind the names of the properties that it has lost. */
+/** An object has its fields, the names of its classes, and the names of the properties that it has lost. Unless the kind is strict, only the outermost has those. */
 type PackedObject = ['object' | 'error', Record<string, Packed>, string[], string[]?];
 /** Anything but a scalar of JSON becomes an array that begins with a tag. */
 type Packed = string | number | boolean | null | ['undefined'] | ['date' | 'bigint', string] | ['array', Packed[]] | PackedObject;
@@ -89,7 +89,7 @@ function pack(value: unknown, depth: number, isStrict: boolean): Packed {
   const fields = Object.fromEntries(entries);
   if (isError) fields['message'] = String(value.message).slice(0, MAX_MESSAGE_CHARACTERS);
   const packed: PackedObject = isError ? ['error', fields, replayed.get(value) ?? classes] : ['object', fields, []];
-  if (isStrict) packed[3] = droppedNames(value, fields);
+  if (isStrict || depth === MAX_DEPTH) packed[3] = droppedNames(value, fields);
   return packed;
 }
 
@@ -109,18 +109,34 @@ function matchByName(): void {
     // A base class must not replace the name of the error's own.
     const { constructor } = value;
     Object.setPrototypeOf(value, this.name === constructor.name ? this.prototype : Object.create(this.prototype, { constructor: { value: constructor } }));
+    watch(value);
     return true;
   }
   Object.defineProperty(Error, Symbol.hasInstance, { value: hasInstance, configurable: true, writable: true });
 }
 
+const keyOf = (name: string) => (name.startsWith(SYMBOL) ? Symbol.for(name.slice(SYMBOL.length)) : name);
 const notStored = (what: string) =>
-  new TypeError(`${what} of a step's error is not stored, so a replay could not read it; classify the error inside the step, and return a result or throw your own error`);
+  new TypeError(`${what} of a step's error is not stored, so a replay cannot read it; classify the error inside the step, and return a result or throw your own error`);
+
+/** For each loaded error of a kind that is not strict: the properties that it has lost, and for which there has been no warning. */
+const watched = new WeakMap<object, Set<string | symbol>>();
+
+/** Warns when the job looks for one of them. Getters would make `in` find them, which could break a working program. */
+function watch(copy: object): void {
+  const dropped = watched.get(copy);
+  if (!dropped?.size) return;
+  function has(prototype: object, key: string | symbol): boolean {
+    if (!(key in prototype) && dropped?.delete(key)) console.warn(notStored(`the property ${String(key)}`).message);
+    return key in prototype;
+  }
+  const get = (prototype: object, key: string | symbol, receiver: unknown) => (has(prototype, key) ? Reflect.get(prototype, key, receiver) : undefined);
+  Object.setPrototypeOf(copy, new Proxy(Object.create(Object.getPrototypeOf(copy)), { has, get }));
+}
 
 /** Makes it an error to read these properties, unless `instanceof` has restored a class that has them. */
 function forbid(copy: object, names: string[]): void {
-  for (const name of names) {
-    const key = name.startsWith(SYMBOL) ? Symbol.for(name.slice(SYMBOL.length)) : name;
+  for (const key of names.map(keyOf)) {
     Object.defineProperty(copy, key, {
       configurable: true,
       get() {
@@ -170,6 +186,8 @@ function unpack(packed: Packed, isStrict: boolean): unknown {
   const fields = Object.fromEntries(Object.entries(stored).map(([name, field]) => [name, unpack(field, isStrict)]));
   const copy = tag === 'error' ? makeError(fields, classes) : classes[0] === 'Headers' ? withGet(fields, isStrict) : fields;
   if (isStrict) forbid(copy, dropped);
+  else if (tag === 'error') watched.set(copy, new Set(dropped.map(keyOf)));
+  watch(copy);
   return copy;
 }
 
@@ -183,7 +201,7 @@ export function storeError({ error, at }: Failure, isStrict: boolean): Uint8Arra
   if (whole.length <= MAX_STORED_BYTES) return whole;
   if (!Array.isArray(packed) || packed[0] !== 'error') return encode(line);
   const fields = { name: packed[1]['name'] ?? '', message: packed[1]['message'] ?? '' };
-  const short = encode(['error', fields, packed[2], isStrict ? droppedNames(error as Error, fields) : []]);
+  const short = encode(['error', fields, packed[2], droppedNames(error as Error, fields)]);
   return short.length <= MAX_STORED_BYTES ? short : encode(['error', fields, packed[2]]);
 }
 

@@ -24,7 +24,8 @@ for (const isStrict of [false, true]) {
   });
 }
 
-test('a dropped property is missing, and in a strict kind cannot be read', () => {
+test('a dropped property is missing, and in a strict kind cannot be read', (t) => {
+  t.mock.method(console, 'warn', () => {});
   const marker = Symbol.for('library.error');
   const error = Object.assign(new Error('failed'), { body: 'x'.repeat(10_000), reply: { code: 7, parse() {} }, [marker]: true });
   const [lenient, strict] = [copyOf(error, false), copyOf(copyOf(error, true), true)];
@@ -34,6 +35,14 @@ test('a dropped property is missing, and in a strict kind cannot be read', () =>
   }
   assert.deepEqual([strict.reply.code, strict.absent], [7, undefined]);
   assert.match(inspect(strict), /failed/);
+});
+
+test('another kind gets one warning for each dropped property that it looks for', (t) => {
+  const warn = t.mock.method(console, 'warn', () => {});
+  const copy = copyOf(Object.assign(new RangeError('failed'), { body: 'x'.repeat(10_000), request: {} }), false);
+  assert.deepEqual([copy.body, copy instanceof RangeError, 'request' in copy, copy.body, copy.absent], [undefined, true, false, undefined, undefined]);
+  assert.deepEqual(warn.mock.calls.map((call) => call.arguments[0].split(' ')[2]), ['body', 'request']);
+  assert.match(inspect(copy), /failed/);
 });
 
 test('a strict copy gets the methods of its class from instanceof', () => {

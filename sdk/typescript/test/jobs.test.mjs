@@ -12,7 +12,8 @@ const folder = mkdtempSync(join(tmpdir(), 'funk-version-'));
 after(() => rmSync(folder, { recursive: true }));
 process.env.VERSION_FILE = join(folder, 'version');
 writeFileSync(process.env.VERSION_FILE, '1');
-const cluster = await startCluster('jobs.mjs', []);
+// The restart would wait longer for the request that awaits a job.
+const cluster = await startCluster('jobs.mjs', ['--shutdown-timeout', '2']);
 const { client } = cluster;
 
 let lastKey = 0;
@@ -24,10 +25,10 @@ function create(kind) {
     key,
     /** Each call is the name of a method and its parameters. */
     transact: (...calls) => client.post(`/${kind}/${key}`, calls),
-    start: (job) => entity.transact(['startJob', job, { attempts: 1 }]),
+    start: (job, policy) => entity.transact(['startJob', job, policy ?? {}]),
     signal: async (job, name, value) => assert.deepEqual(await entity.transact(['signalJob', job, name, value]), [true]),
     result: (job) => client.get(`/result/${kind}?key=${key}&job=${job}`),
-    run: (job) => entity.start(job).then(() => entity.result(job)),
+    run: (job) => entity.start(job, { attempts: 1 }).then(() => entity.result(job)),
     /** Waits until there are so many. */
     notes: (count = 0) => until(() => client.get(`/${kind}/${key}/notes`).then((notes) => notes.length >= count && notes)),
   };
@@ -64,7 +65,7 @@ test('the steps of a race have their own retries', async () => {
 
 test('a retry and a signal arrive while another step runs', async () => {
   const trial = create('trial');
-  await trial.start('beside');
+  await trial.start('beside', { attempts: 1 });
   assert.deepEqual(await trial.notes(1), ['flaky 3']);
   await trial.signal('beside', 'go', 'signal');
   assert.equal(await trial.result('beside'), 'signal');
@@ -103,6 +104,23 @@ for (const [kind, job, failures] of [['trial', 'ship', 1], ['guarded', 'ship', 1
 test('a job that gives up is not kept without a handler', async () => {
   const trial = create('trial');
   assert.deepEqual([await trial.run('give-up'), await trial.transact(['resumeJob', 'give-up'])], [{ failed: 'no carrier' }, [false]]);
+});
+
+test('a plain step of a job without marks begins without a request, and is a try like any other', async () => {
+  const entity = create('guarded');
+  await entity.start('unmarked', { attempts: 2, backoff: 0.001 });
+  const [runs, plainId, neverId] = await entity.result('unmarked');
+  const long = 'n'.repeat(10);
+  assert.deepEqual(runs.map((run) => run.slice(0, 3)), [['first', 1, true], ['plain', 1, false], ['limited', 1, true], ['late', 1, true], ['changed', 1, true], [long, 1, false], [long, 2, true]]);
+  assert.deepEqual([runs[1][3], runs[5][3], typeof neverId], [plainId, runs[6][3], 'string']);
+  // The job's own code runs in both attempts.
+  assert.deepEqual(await entity.notes(), ['first 1', 'plain 1', 'limited 1', 'late 1', 'own', 'changed 1', 'own', `${long} 2`]);
+});
+
+test('a job without marks repeats no stored step after the retries of another', async () => {
+  const entity = create('guarded');
+  await entity.start('reordered', { attempts: 2, backoff: 0.001 });
+  assert.deepEqual(await entity.result('reordered'), ['stored', 'new 3']);
 });
 
 async function leaveUnread(kind) {

@@ -1,7 +1,7 @@
 // The part of jobs.mjs whose jobs control the tries of their steps, fail for good, or leave signals unread.
 import { EventEmitter, once } from 'node:events';
-import { setImmediate as nextTurn } from 'node:timers/promises';
 import { GiveUp, Kind, StepConflict, StepTimeout } from 'funk-cluster';
+import { Session } from '../dist/session.js';
 
 const DAY = 86_400;
 
@@ -149,19 +149,62 @@ for (const kind of [trials, lenient]) {
   });
 }
 
-/** Only the third try of shipping succeeds. */
+/** Only the third try of shipping succeeds. The step after it stores its error, which must not fail the resumed job. */
 async function chargeAndShip(job) {
   for (const name of ['charge', 'ship']) {
-    await job.step(name, async (id) => {
-      await nextTurn();
+    await job.step(name, (id) => {
       runsOf(job).push([name, job.tryNumber, id]);
       if (name === 'ship' && job.tryNumber < 3) throw job.jobName === 'give-up' ? new GiveUp('no carrier') : new Busy();
-    }, { attempts: 2, backoff: 0.001 });
+    }, { attempts: 2, backoff: 0.001 }).finally(() => job.step(`after-${name}`, () => {}));
   }
   job.setResult(runsOf(job));
 }
 trials.job('ship', chargeAndShip).job('give-up', chargeAndShip);
 guarded.job('ship', chargeAndShip).job('give-up', chargeAndShip).onJobFailed((job) => job.keepSteps());
+
+/** The steps whose beginnings the SDK has sent to the proxy. */
+const asked = new Set();
+const { beginStep } = Session.prototype;
+Session.prototype.beginStep = function (caller, path) {
+  asked.add(path.split(/[/?]/)[2]);
+  return beginStep.call(this, caller, path);
+};
+
+/** Its length takes two bytes in the digest of the id. */
+const LONG_NAME = 'n'.repeat(128);
+guarded.job('unmarked', async (job) => {
+  function run(name, options) {
+    return job.step(name, (id) => {
+      runsOf(job).push([name.slice(0, 10), job.tryNumber, asked.has(name), id]);
+      note(job, `${name.slice(0, 10)} ${job.tryNumber}`);
+      if (name === LONG_NAME && job.tryNumber === 1) throw new Busy();
+    }, options);
+  }
+  // A permit expires, so the job sets the clock.
+  let now = performance.now();
+  performance.now = () => now;
+  try {
+    await run('first');
+    await run('plain');
+    await run('limited', { timeout: DAY });
+    now += 1000;
+    await run('late');
+    note(job, 'own');
+    await run('changed');
+    await run(LONG_NAME);
+  } finally {
+    delete performance.now;
+  }
+  job.setResult([runsOf(job), await job.begun('plain'), await job.begun('never')]);
+}, { markSteps: false });
+
+// The second attempt reaches a stored step after a new one that was retried.
+guarded.job('reordered', async (job) => {
+  if (runsOf(job).length > 0) await job.step('new', () => credit(job, 'new'), { backoff: 0.001 });
+  await job.step('stored', () => runsOf(job).push('stored'));
+  if (runsOf(job).length === 1) throw new Busy();
+  job.setResult(runsOf(job));
+}, { markSteps: false });
 
 for (const kind of [trials, guarded]) kind.job('deaf', (job) => job.waitFor('go'));
 guarded.onUnread((entity, { job, name, value }) => note(entity, `${job} ${name} ${value}`));
