@@ -256,10 +256,10 @@ fn report(options: &demo::Options, outcome: Result<demo::Outcome, demo::DemoErro
         }
     };
     let is_right = outcome.wrong.is_empty();
-    let text = match (options.json, is_right) {
+    let text = match (options.json, options.table && is_right) {
         (true, _) => outcome.json,
-        (false, true) => outcome.table + "\nAll checks passed.\n",
-        (false, false) => outcome.table,
+        (false, true) => outcome.text + "\nAll checks passed.\n",
+        (false, false) => outcome.text,
     };
     let written = write_out(text.lines());
     if is_right || written.is_err() {

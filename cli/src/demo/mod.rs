@@ -10,6 +10,7 @@ mod options;
 mod probe;
 mod progress;
 mod report;
+mod summary;
 mod table;
 mod upgrade;
 
@@ -47,7 +48,7 @@ pub(crate) enum DemoError {
 /// What came out.
 pub(crate) struct Outcome {
     /// For people.
-    pub(crate) table: String,
+    pub(crate) text: String,
     /// For programs.
     pub(crate) json: String,
     /// What was not as it must be; empty: the run was good.
@@ -56,6 +57,9 @@ pub(crate) struct Outcome {
 
 /// Runs the demo from beginning to end. Nothing of it runs any more when it returns.
 pub(crate) async fn run(options: &Options) -> Result<Outcome, DemoError> {
+    if !options.json && !options.table {
+        crate::output::errln!("{}", summary::plan(options));
+    }
     if options.is_rate_lowered {
         crate::output::errln!(
             "funk demo: this build is not optimised, so the rate is lowered to {} requests a second; `cargo run --release -- demo` shows the real speed",
@@ -147,9 +151,14 @@ async fn with_fleet(
         unreadable,
         findings: &ledger.findings(),
     };
+    let wrong = report::verdict(&report, &evidence);
+    let text = match options.table {
+        true => table::table(&report, options, &results, ledger.guards()),
+        false => summary::summary(&report, wrong.is_empty()),
+    };
     Ok(Outcome {
-        wrong: report::verdict(&report, &evidence),
-        table: table::table(&report, options, &results, ledger.guards()),
+        wrong,
+        text,
         json: serde_json::to_string(&report).expect("numbers and text always encode"),
     })
 }

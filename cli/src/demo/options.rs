@@ -21,7 +21,8 @@ const MAX_SECONDS: u64 = 3_600;
 
 const EXAMPLES: &str = "\
 Examples:
-  funk demo                              five nodes for 15 s, then a table
+  funk demo                              five nodes for 15 s, then a summary
+  funk demo --table                      all measurements, beside their targets
   funk demo --nodes 9 --shards 10000     a larger cluster
   funk demo --timing fast --rate 3000    shorter leases, more load
   funk demo --json | jq .faults          one JSON object on standard output
@@ -61,13 +62,16 @@ pub(crate) struct DemoArgs {
     /// Preset for the length of leases and elections
     #[arg(long, value_enum, default_value_t = Preset::Lan)]
     timing: Preset,
-    /// Print one JSON object instead of the table
+    /// Print a table of all measurements instead of the summary
+    #[arg(long, conflicts_with = "json")]
+    table: bool,
+    /// Print one JSON object instead of the summary
     #[arg(long)]
     json: bool,
     /// Run until Ctrl-C, and show the cluster on a page with buttons that kill, restart, drain and upgrade nodes. A port alone listens on
     /// this machine only
     #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "7480", value_parser = host_port_or_port,
-        conflicts_with_all = ["json", "seconds"])]
+        conflicts_with_all = ["json", "table", "seconds"])]
     pub(crate) console: Option<HostPort>,
 }
 
@@ -154,7 +158,10 @@ pub(crate) struct Options {
     pub(crate) is_rate_lowered: bool,
     pub(crate) seed: u64,
     pub(crate) preset: Preset,
+    pub(crate) table: bool,
     pub(crate) json: bool,
+    /// Whether the targets for times apply to this build.
+    pub(crate) is_optimised: bool,
 }
 
 impl DemoArgs {
@@ -217,7 +224,9 @@ impl DemoArgs {
             is_rate_lowered,
             seed: self.seed.unwrap_or(fresh),
             preset: self.timing,
+            table: self.table,
             json: self.json,
+            is_optimised: !cfg!(debug_assertions),
         })
     }
 }

@@ -225,7 +225,9 @@ pub(super) mod tests {
             rate: 1_000,
             seed: 1,
             preset: Preset::Lan,
+            table: true,
             json: false,
+            is_optimised: true,
         }
     }
 

@@ -10,6 +10,11 @@ use super::report::{FaultReport, Latency, Report};
 /// Shards that do not move should be answered without a pause that anybody notices.
 const STALL_TARGET_MS: f64 = 20.0;
 
+const LEGEND: &str = "\
+A stall is the longest wait of a read, for shards that moved and for the others. That of the log is between two increments.
+The target applies to the recovery and to the stall of moved shards. `least moves` is the fewest that restore the balance.
+`!` marks a missed target. The other shards should stall for less than 20 ms.";
+
 /// The whole table, with its last line break.
 pub(crate) fn table(report: &Report, options: &Options, results: &Results, guards: u64) -> String {
     let mut out = String::new();
@@ -68,6 +73,13 @@ fn lines(
     )?;
     for fault in &report.faults {
         row(out, fault, options)?;
+    }
+    writeln!(out, "\n{LEGEND}")?;
+    if !options.is_optimised {
+        writeln!(
+            out,
+            "This build is not optimised, so its times have no targets."
+        )?;
     }
     writeln!(out)?;
     let requests = &report.requests;
@@ -140,6 +152,7 @@ fn row(out: &mut String, fault: &FaultReport, options: &Options) -> std::fmt::Re
         Kind::KillLeader => Some(leader.as_millis() as f64),
         _ => None,
     };
+    let target = target.filter(|_| options.is_optimised);
     let stall = |stall: Option<f64>| stall.map_or("-".to_owned(), |ms| format!("{ms:.1}"));
     let mark = |missed: bool| if missed { "!" } else { "" };
     // The target is for what a request experiences, which can take longer than the recovery.
@@ -147,7 +160,7 @@ fn row(out: &mut String, fault: &FaultReport, options: &Options) -> std::fmt::Re
     let is_late = target.is_some_and(|target| waited > target);
     let unmoved = fault
         .stall_ms_unmoved
-        .is_some_and(|ms| ms >= STALL_TARGET_MS);
+        .is_some_and(|ms| options.is_optimised && ms >= STALL_TARGET_MS);
     let unmoved = format!("{}{}", stall(fault.stall_ms_unmoved), mark(unmoved));
     let moved = format!(
         "{}{}",
@@ -204,5 +217,12 @@ mod tests {
             .unwrap();
         assert!(row.contains("<=600") && !row.contains('!'), "{row}");
         assert!(text.contains("at least 13500"), "{text}");
+
+        let unoptimised = Options {
+            is_optimised: false,
+            ..options()
+        };
+        let text = table(&report, &unoptimised, &Results::default(), 7);
+        assert!(text.contains("206!") && !text.contains(".0!"), "{text}");
     }
 }
