@@ -191,6 +191,8 @@ funk::declare_mutants! {
     JobVersionForgotten = "job-version-forgotten",
     /// A planned move does not wait for running steps (rule W17).
     MoveCutsStepsOff = "move-cuts-steps-off",
+    /// The handler of a failure is not told of steps that have run without a mark (rule W18).
+    UnmarkedStepUnknown = "unmarked-step-unknown",
     /// A batch leaves out the deletion of an inbox that the store has (rule E37).
     StoredInboxStays = "stored-inbox-stays",
     /// An entity is left out of an index without a row that records the omission (rule X5).

@@ -93,7 +93,11 @@ pub(super) fn step(
             reports_errors: query.parse("errors")? == Some(true),
             has_tries: query.parse("tries")? == Some(true),
         },
-        ("PUT", ["steps", step]) => Step::Finish(name(step)?, body.into()),
+        ("PUT", ["steps", step]) => Step::Finish {
+            name: name(step)?,
+            result: body.into(),
+            wants_permit: query.parse("next")? == Some(true),
+        },
         ("PUT", ["steps", step, "error"]) => {
             let data =
                 String::from_utf8(body).map_err(|_| Fault::invalid("an error must be UTF-8"))?;

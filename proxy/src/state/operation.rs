@@ -204,7 +204,12 @@ pub(super) enum Step {
         /// Whether the program wants the number of the try, and a transaction for it.
         has_tries: bool,
     },
-    Finish(String, Bytes),
+    Finish {
+        name: String,
+        result: Bytes,
+        /// Whether the program wants to begin the next step by itself.
+        wants_permit: bool,
+    },
     Fail(String, Option<StoredError>, Option<Plan>),
     /// The step's error ends the attempt.
     Unhandled(String),
@@ -240,7 +245,7 @@ impl Step {
         matches!(
             self,
             Self::Begin { .. }
-                | Self::Finish(..)
+                | Self::Finish { .. }
                 | Self::Fail(_, _, Some(_))
                 | Self::Wait { .. }
                 | Self::Replay

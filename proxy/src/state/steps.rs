@@ -115,7 +115,17 @@ impl Step {
                     blob::Step::Pending => PENDING,
                 });
             }
-            Self::Finish(name, result) => blob.finish_step(job, &name, result).await?,
+            Self::Finish {
+                name,
+                result,
+                wants_permit,
+            } => {
+                blob.finish_step(job, &name, result).await?;
+                if wants_permit && let Some(prefix) = blob.permit_next(job, &name).await? {
+                    let hex = String::from_iter(prefix.iter().map(|byte| format!("{byte:02x}")));
+                    return Ok(Reply::Value(Some(hex.into())));
+                }
+            }
             Self::Fail(name, error, plan) => {
                 if blob.fail_step(job, &name, error, plan).await? {
                     return Ok(PENDING);

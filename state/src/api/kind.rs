@@ -381,6 +381,14 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
+    /// Lets the plain steps of the jobs with this name run without the commit that marks their beginning. A step then costs one commit, and not two.
+    ///
+    /// In return, [`Job::begun`] reports every step as begun. Use it for jobs of many short steps that have nothing to undo.
+    pub fn without_marks(mut self, job: &str) -> Self {
+        self.jobs.unmarked.insert(job.to_owned());
+        self
+    }
+
     /// Sets the version of the code of the jobs with this name, which is 1 by default. Raise it when a change needs to tell old jobs from new ones.
     ///
     /// [`Job::version`] is the one under which a job began, and [`StepOptions::migrate`](crate::StepOptions::migrate) converts older results.

@@ -27,6 +27,8 @@ pub(crate) const STEP: &str = "step/";
 
 /// The row from which the ids of the steps are derived.
 pub(crate) const SEED: &str = "seed";
+/// Steps may have run without a mark (rule W18).
+pub(crate) const UNMARKED: &str = "unmarked";
 /// The row with the [`RetryPolicy`](crate::RetryPolicy).
 pub(crate) const RETRY: &str = "retry";
 /// The row with the reason why the job has failed for good.

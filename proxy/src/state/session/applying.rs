@@ -164,7 +164,7 @@ impl Session {
             return Ok(Reply::Done);
         }
         let finished = match &step {
-            Step::Finish(name, _) => Some(name.clone()),
+            Step::Finish { name, .. } => Some(name.clone()),
             _ => None,
         };
         // An error without a policy changes no row, so it leaves the transaction as it has found it.
@@ -178,6 +178,8 @@ impl Session {
             id.into_iter().for_each(|id| self.journals.begin_try(id));
             self.causes.restart_step(id.unwrap_or(text));
         }
+        self.journals.permits +=
+            usize::from(finished.is_some() && matches!(reply, Reply::Value(_)));
         let begins_wait =
             matches!(reply, Reply::Status(StatusCode::ACCEPTED, _)) && !job.is_suspended();
         self.has_begun_wait |= begins_wait;

@@ -58,6 +58,8 @@ fn digest(reply: &Reply) -> u64 {
 pub(super) struct Journals {
     /// The ids of the steps for whose tries the program has asked.
     steps: BTreeSet<String>,
+    /// How many steps the program may still begin by itself (rule W18).
+    pub(super) permits: usize,
     all: BTreeMap<Branch, Journal>,
     /// The branch of the operation that is being served.
     pub(super) current: Branch,
@@ -115,6 +117,15 @@ impl Journals {
 }
 
 impl Session {
+    /// An id that the proxy has not given out is that of a step which the program has begun with a permit.
+    pub(super) fn note_permitted(&mut self, id: &str) {
+        if self.journals.permits > 0 && !self.causes.has_step(id) {
+            self.journals.permits -= 1;
+            self.journals.begin_try(id);
+            self.causes.restart_step(id);
+        }
+    }
+
     /// Applies an operation in the transaction of its branch.
     pub(super) async fn apply_in_branch(&mut self, operation: Operation) -> Result<Reply, Fault> {
         if self.admission.job.is_none() || !operation.uses_transaction() {
@@ -132,7 +143,7 @@ impl Session {
         let commits = operation.commits();
         if commits && !self.journals.can_commit() {
             self.roll_back_branch();
-            let Operation::Step(Step::Finish(..)) = operation else {
+            let Operation::Step(Step::Finish { .. }) = operation else {
                 return Err(Fault::outdated());
             };
             let status = StatusCode::NON_AUTHORITATIVE_INFORMATION;

@@ -35,6 +35,9 @@ impl Session {
         operation: Operation,
         cancelled: impl Future<Output = ()>,
     ) -> Option<Result<Reply, Fault>> {
+        if let Operation::InStep(id, _) | Operation::Calling(.., Some(id)) = &operation {
+            self.note_permitted(id);
+        }
         let (branch, operation) = match operation {
             Operation::InStep(id, operation) => (self.journals.branch_of(id), *operation),
             operation => (Ok(None), operation),

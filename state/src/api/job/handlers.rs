@@ -1,6 +1,6 @@
 //! The handlers of a kind's jobs, and how an attempt of one ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -26,6 +26,8 @@ pub(in crate::api) struct Jobs<T> {
     /// By the names of jobs. The default is 1.
     pub(in crate::api) versions: BTreeMap<String, u32>,
     pub(in crate::api) is_strict: bool,
+    /// The names of the jobs whose steps need no marks.
+    pub(in crate::api) unmarked: BTreeSet<String>,
 }
 
 impl<T: EntityState> Jobs<T> {
@@ -37,6 +39,7 @@ impl<T: EntityState> Jobs<T> {
             error_types: ErrorTypes::new(),
             versions: BTreeMap::new(),
             is_strict: false,
+            unmarked: BTreeSet::new(),
         }
     }
 
@@ -62,6 +65,7 @@ impl<T: EntityState> Jobs<T> {
                 None => Some(own),
                 Some(_) => self.failed.as_ref(),
             };
+            let marks_steps = !self.unmarked.contains(&attempt.name);
             let run = Arc::new(Run {
                 shell,
                 request,
@@ -71,6 +75,8 @@ impl<T: EntityState> Jobs<T> {
                 error_types: error_types.clone(),
                 version,
                 is_strict: self.is_strict,
+                marks_steps,
+                permit: Default::default(),
                 replay: Default::default(),
                 raised: Default::default(),
                 reporting: Default::default(),

@@ -5,6 +5,7 @@ pub(crate) mod errors;
 pub(super) mod handlers;
 pub(crate) mod options;
 mod outcomes;
+mod permit;
 mod replay;
 mod steps;
 pub(crate) mod unread;
@@ -93,6 +94,8 @@ struct Run {
     version: u32,
     /// Whether the first attempt gets the stored copy of an error too.
     is_strict: bool,
+    marks_steps: bool,
+    permit: Mutex<Option<permit::Permit>>,
     /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
     raised: Mutex<Vec<(String, Option<String>)>>,
 }

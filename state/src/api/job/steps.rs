@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use super::branches::{OnDrop, SETTLING_TIME};
 use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
 use super::options::{StepOptions, StepTry};
+use super::permit::Permit;
 use super::{Job, Run, Updated};
 use crate::api::client::STEP;
 use crate::api::collections::to_json;
@@ -311,7 +312,10 @@ impl Run {
             since: Some(called_at),
         };
         loop {
-            let step = Box::pin(self.begin(name)).await;
+            let step = match self.use_permit(name, needs_workflows) {
+                Some(id) => Step::New(id, 1),
+                None => Box::pin(self.begin(name)).await,
+            };
             unfinished.since = matches!(step, Step::New(..) | Step::Pending).then_some(called_at);
             let (id, number) = match step {
                 Step::New(id, number) => (id, number),
@@ -393,11 +397,14 @@ impl Run {
     async fn finish(&self, name: &str, result: Result<State, Error>) {
         let result = self.or_abort(result).await;
         let mut transaction = self.open().await;
-        let finished = self
-            .steps(&mut transaction)
-            .finish_step(&self.attempt, name, result)
-            .await;
-        self.commit(transaction, finished).await;
+        let mut steps = self.steps(&mut transaction);
+        let finished = match steps.finish_step(&self.attempt, name, result).await {
+            Ok(()) if !self.marks_steps => steps.permit_next(&self.attempt, name).await,
+            finished => finished.map(|()| None),
+        };
+        let prefix = self.commit(transaction, finished).await;
+        let since = self.shell.node.environment().now();
+        *lock(&self.permit) = prefix.map(|prefix| Permit { prefix, since });
         self.attempt.note_progress(name);
     }
 

@@ -1,4 +1,4 @@
-//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, and W17).
+//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, W17 and W18).
 //!
 //! A step is unused, running, pending, or used. An error makes a running step pending if its policy retries it, and otherwise unused.
 
@@ -50,6 +50,8 @@ pub(crate) struct AttemptState {
     /// The number of each try that runs.
     running: BTreeMap<String, u32>,
     backoffs: BTreeMap<String, Pending<Begun>>,
+    /// Whether the program may begin a step by itself, or has done so (rule W18).
+    has_permit: bool,
     wait: Option<Pending<PendingWait>>,
     /// The step of the pending race that has failed first.
     first_failure: Option<String>,
@@ -124,8 +126,27 @@ impl AttemptState {
         self.last_step = Some(step.to_owned());
     }
 
+    /// Permits the program to begin the step after this one by itself, unless something else runs or needs a commit (rule W18).
+    pub(crate) fn permit_after(&mut self, step: &str) -> bool {
+        let is_alone = self.running.keys().all(|own| own == step)
+            && self.backoffs.is_empty()
+            && self.wait.is_none();
+        let permits = is_alone && self.errors.is_empty() && !self.has_unstored();
+        self.has_permit |= permits;
+        permits
+    }
+
+    /// If a step that has not been begun here has an outcome, the program has used its permit for it.
+    fn note_permitted(&mut self, step: &str) {
+        if self.has_permit && !self.running.contains_key(step) && !self.is_used(step) {
+            self.has_permit = false;
+            self.running.insert(step.to_owned(), 1);
+        }
+    }
+
     /// The result of a step is about to be committed.
     pub(crate) fn finish_step(&mut self, step: &str) {
+        self.note_permitted(step);
         self.errors.forget(step);
         self.use_name(step);
     }
@@ -144,6 +165,7 @@ impl AttemptState {
 
     /// A step yields an error to the job, which is stored if the job goes on.
     pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) {
+        self.note_permitted(step);
         if self.lose_race_to_error(step) {
             return;
         }
@@ -176,7 +198,7 @@ impl AttemptState {
     }
 
     pub(crate) fn has_running_tries(&self) -> bool {
-        !self.running.is_empty()
+        !self.running.is_empty() || self.has_permit
     }
 
     /// Whether the job's next commit must store something that the attempt has only noted.
@@ -317,6 +339,7 @@ impl AttemptState {
     /// The handler has returned, or was dropped.
     pub(crate) fn stop(&mut self) {
         self.running.clear();
+        self.has_permit = false;
     }
 }
 
@@ -360,6 +383,16 @@ mod tests {
         let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
         assert_eq!(unstored, [("b".to_owned(), 0)]);
         assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
+    }
+
+    #[test]
+    fn w18_a_permit_counts_as_a_running_try_and_an_error_ends_the_permits() {
+        assert!(!racing().permit_after("a"));
+        let mut state = AttemptState::default();
+        assert!(state.permit_after("a") && state.has_running_tries());
+        state.fail_step("b", error());
+        assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 1)].into());
+        assert!(!state.has_running_tries() && !state.permit_after("c"));
     }
 
     #[test]

@@ -22,6 +22,11 @@ pub(crate) struct Errors {
 }
 
 impl Errors {
+    /// Whether no step has yielded an error.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
     /// The number of the error that the step yields next.
     pub(crate) fn count(&self, step: &str) -> u32 {
         self.counts.get(step).copied().unwrap_or(0)

@@ -90,6 +90,12 @@ impl Blob {
         self.steps().finish_step(job, name, stored(result)).await
     }
 
+    /// After the result of `step`: the prefix of the job's ids, if the program may begin the next step by itself.
+    pub async fn permit_next(&mut self, job: &Attempt, step: &str) -> Result<Option<Bytes>, Error> {
+        let prefix = self.steps().permit_next(job, step).await?;
+        Ok(prefix.map(|prefix| prefix.0))
+    }
+
     /// Reports the error of a step's action. Returns whether the plan retries the step.
     pub async fn fail_step(
         &mut self,

@@ -183,7 +183,7 @@ impl Attempt {
         error
     }
 
-    pub(super) fn check_unused(&self, name: &str) -> Result<(), Error> {
+    pub(crate) fn check_unused(&self, name: &str) -> Result<(), Error> {
         check_name(name)?;
         match self.read(|state| state.is_used(name)) {
             false => Ok(()),

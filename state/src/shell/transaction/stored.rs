@@ -20,6 +20,10 @@ pub(crate) struct Stored {
     items: BTreeSet<u64>,
     /// Whether any of them is an error.
     pub(crate) has_errors: bool,
+    /// Whether a page has had the mark of a step.
+    pub(super) has_earlier_marks: bool,
+    /// Whether the attempt has found the row `unmarked` (rule W18).
+    pub(super) is_unmarked: bool,
     /// Set once it has been read.
     pub(super) seed: Option<Bytes>,
     further_pages: Arc<Semaphore>,
@@ -32,6 +36,8 @@ impl Stored {
             unread: has_rows.then(Bytes::new),
             items: BTreeSet::new(),
             has_errors: false,
+            has_earlier_marks: false,
+            is_unmarked: false,
             seed: None,
             further_pages,
             permits: Vec::new(),
@@ -45,7 +51,7 @@ impl Stored {
     }
 
     /// Whether a row that only attempts create is known not to exist.
-    pub(super) fn lacks(&self, item: &str) -> bool {
+    pub(crate) fn lacks(&self, item: &str) -> bool {
         (self.unread.is_none() || mutated(Mutant::UnreadStepsMissing))
             && !self.items.contains(&xxh3_64(item.as_bytes()))
     }

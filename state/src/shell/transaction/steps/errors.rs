@@ -94,9 +94,13 @@ impl Steps<'_> {
         let job = &attempt.name;
         for (step, tries) in attempt.read(|state| state.errors.uncounted().clone()) {
             let row = begun_row(&step);
-            match self.view().job_json::<Begun>(job, &row).await? {
+            let mut mark: Option<Begun> = self.view().job_json(job, &row).await?;
+            if mark.is_none() && self.is_unmarked(job).await? {
+                mark = Some(Begun::default());
+            }
+            match mark {
                 Some(begun) if begun.tries < tries => {
-                    self.put(job, &row, json(&Begun { tries, ..begun }))?
+                    self.put_own(attempt, &row, json(&Begun { tries, ..begun }))?
                 }
                 _ => attempt.update(|state| state.errors.note_counted(&step, tries)),
             }

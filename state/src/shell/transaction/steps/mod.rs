@@ -7,6 +7,7 @@
 //! | [`kept`] | keeps failed jobs, and resumes them |
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
+//! | [`permits`] | lets a job begin a step by itself |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`results`] | begins and finishes steps |
 //! | [`signals`] | the signals and events that a job has yet to consume |
@@ -18,6 +19,7 @@ mod kept;
 mod lifecycle;
 mod orders;
 mod outcomes;
+pub(crate) mod permits;
 pub(crate) mod replay;
 pub(crate) mod results;
 pub(crate) mod signals;
@@ -152,10 +154,14 @@ impl Steps<'_> {
         self.writer.content.head().jobs.get(job).copied()
     }
 
+    fn count_rows(&self, job: &str) -> usize {
+        let map = self.writer.content.head().steps(job);
+        map.map_or(0, |map| map.len() as usize)
+    }
+
     /// The handler of a failure gets as much again, because the job may have failed at this limit.
     fn check_room(&self, job: &str, has_failed: bool) -> Result<(), Error> {
-        let map = self.writer.content.head().steps(job);
-        let rows = map.map_or(0, |map| map.len() as usize);
+        let rows = self.count_rows(job);
         let what = "the number of steps, waits and signals of one job";
         let limit = if has_failed { 2 * MAX_STEPS } else { MAX_STEPS };
         Error::check_size(what, rows + 1, limit).map_err(|error| {

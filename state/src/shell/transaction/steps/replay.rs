@@ -3,7 +3,7 @@
 use super::{Steps, parse};
 use crate::format::keys::successor;
 use crate::format::record::State;
-use crate::format::steps::{Deadline, map_of};
+use crate::format::steps::{BEGUN, Deadline, map_of};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
@@ -42,6 +42,7 @@ impl Steps<'_> {
         let mut rows = Vec::with_capacity(found.len());
         for (item, row) in found {
             stored.add(&item);
+            stored.has_earlier_marks |= item.starts_with(BEGUN.as_bytes());
             let (Ok(item), Ok(mut value)) = (str::from_utf8(&item), State::of_row(&row)) else {
                 continue;
             };

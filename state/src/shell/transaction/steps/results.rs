@@ -1,10 +1,10 @@
 //! Begins and finishes steps (rules W1 and W10).
 
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 
+use super::permits::IdPrefix;
 use super::{FEATURE, Steps, json, parse, text};
-use crate::format::record::{RecordKey, State};
+use crate::format::record::State;
 use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
@@ -122,11 +122,11 @@ impl Steps<'_> {
         {
             seed.extend(resumed.data);
         }
-        Ok(step_id(self.writer.key, &seed, name))
+        Ok(IdPrefix::new(self.writer.key, &seed).step_id(name))
     }
 
     /// A new seed is not remembered, because its transaction may fail.
-    async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
+    pub(super) async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
         if let Some(seed) = lock(&attempt.stored).seed.clone() {
             return Ok(seed);
         }
@@ -160,7 +160,7 @@ impl Steps<'_> {
             }
             check_row(&result).map_err(|error| attempt.cannot_store(name, error))?;
             // The result takes the place of the mark, so the limit cannot reject an action that has run.
-            match self.get(job, &begun_row(name)).await? {
+            match self.get_own(attempt, &begun_row(name)).await? {
                 Some(_) => self.remove(job, &begun_row(name)),
                 None => self.check_room(job, attempt.failure.is_some())?,
             }
@@ -171,7 +171,7 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// The id of a step that has begun, with or without a result.
+    /// The id of a step that has begun, with or without a result. In a job without marks, any step may have (rule W18).
     pub(crate) async fn begun_id(
         &self,
         attempt: &Attempt,
@@ -181,6 +181,7 @@ impl Steps<'_> {
         let job = &attempt.name;
         if self.get(job, &begun_row(name)).await?.is_none()
             && self.get(job, &step_row(name)).await?.is_none()
+            && !self.is_unmarked(job).await?
         {
             return Ok(None);
         }
@@ -188,26 +189,5 @@ impl Steps<'_> {
             Some(seed) => self.id_of_step(attempt, seed.data, name).await.map(Some),
             None => Ok(None),
         }
-    }
-}
-
-/// Outside services remember these ids, so the formula is part of the stored format.
-fn step_id(entity: &RecordKey, seed: &[u8], name: &str) -> String {
-    let digest = Sha256::digest(encode(&(entity, seed, name)));
-    let half = digest.first_chunk().expect("a digest has 32 bytes");
-    format!("{:032x}", u128::from_be_bytes(*half))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn golden_id_of_a_step_of_jobs() {
-        let entity = RecordKey::entity("room", b"a").unwrap();
-        assert_eq!(
-            step_id(&entity, b"1", "s"),
-            "6531d9ea549ea9fac28ca4476bc03ae5"
-        );
     }
 }

@@ -1,0 +1,82 @@
+//! Lets a job that needs no marks begin its next step by itself (rule W18).
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::{Steps, text};
+use crate::format::record::RecordKey;
+use crate::format::steps::UNMARKED;
+use crate::lock;
+use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::attempt::Attempt;
+use crate::types::error::Error;
+use crate::types::limits::MAX_STEPS;
+use crate::wire::encode;
+
+/// What the ids of a job's steps are derived from, apart from their names.
+pub(crate) struct IdPrefix(pub(crate) Bytes);
+
+impl IdPrefix {
+    pub(super) fn new(entity: &RecordKey, seed: &[u8]) -> Self {
+        Self(encode(&(entity, seed)))
+    }
+
+    /// Outside services remember these ids, so the formula is part of the stored format.
+    pub(crate) fn step_id(&self, name: &str) -> String {
+        let digest = Sha256::new_with_prefix(&self.0).chain_update(encode(&name));
+        let digest = digest.finalize();
+        let half = digest.first_chunk().expect("a digest has 32 bytes");
+        format!("{:032x}", u128::from_be_bytes(*half))
+    }
+}
+
+impl Steps<'_> {
+    /// Call it after the result of `step`. If it returns a prefix, the next step may run once this transaction is durable.
+    pub(crate) async fn permit_next(
+        &mut self,
+        attempt: &Attempt,
+        step: &str,
+    ) -> Result<Option<IdPrefix>, Error> {
+        let (job, records) = (&attempt.name, self.writer.records);
+        let (knows_all_steps, is_unmarked) = {
+            let stored = lock(&attempt.stored);
+            let has_traces = stored.has_errors || stored.has_earlier_marks;
+            (stored.unread.is_none() && !has_traces, stored.is_unmarked)
+        };
+        let permits = knows_all_steps
+            && attempt.failure.is_none()
+            && self.id_of(job) == Some(attempt.id)
+            && records.gateway.keeps_jobs()
+            && records.node.departure(self.owned).is_none()
+            // For the next result, and for the row `unmarked`.
+            && self.count_rows(job) + 2 <= MAX_STEPS
+            && attempt.update(|state| state.permit_after(step));
+        if !permits {
+            return Ok(None);
+        }
+        // A row that this transaction adds is not remembered, because the commit may fail.
+        if !is_unmarked && !mutated(Mutant::UnmarkedStepUnknown) {
+            match self.is_unmarked(job).await? {
+                true => lock(&attempt.stored).is_unmarked = true,
+                false => self.put(job, UNMARKED, text(""))?,
+            }
+        }
+        let seed = self.seed(attempt).await?;
+        Ok(Some(IdPrefix::new(self.writer.key, &seed)))
+    }
+
+    pub(super) async fn is_unmarked(&self, job: &str) -> Result<bool, Error> {
+        Ok(self.get(job, UNMARKED).await?.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_id_of_a_step_of_jobs() {
+        let prefix = IdPrefix::new(&RecordKey::entity("room", b"a").unwrap(), b"1");
+        assert_eq!(prefix.step_id("s"), "6531d9ea549ea9fac28ca4476bc03ae5");
+    }
+}
