@@ -345,6 +345,7 @@ async fn order(
 #[tokio::main]
 async fn main() -> std::process::ExitCode {
     let flows = Kind::new("flow")
+        .strict_jobs()
         .on_job(run)
         .on_job_failed(compensate)
         .step_error::<Declined>("declined");

@@ -178,7 +178,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let n: u16 = std::env::args().nth(1).map_or(Ok(1), |n| n.parse())?;
     let orders = Kind::<Order>::new("order").index(BY_STATUS, |order| [order.status]);
     let entities = Entities::builder()
-        .kind(orders.job("fulfil", fulfil))
+        .kind(orders.strict_jobs().job("fulfil", fulfil))
         .kind(Kind::new("warehouse").on(reserve).on(settle))
         .kind(Kind::new("courier").on(collect))
         .store_url(&std::env::var("STORE").unwrap_or("log".to_owned()))?

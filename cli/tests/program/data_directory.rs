@@ -190,3 +190,24 @@ fn a_new_cluster_is_made_from_the_directory_of_the_only_node_that_is_left() {
     let text = increment(&scratch, &join);
     assert!(text.starts_with("apples = 6  (owner n"), "{text}");
 }
+
+#[test]
+fn a_new_data_directory_is_private_and_an_exposed_one_is_reported() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let scratch = Scratch::new("data-dir-private");
+    let fleet = Fleet::new(&scratch, 1, None).durable(2);
+    let dir = std::path::PathBuf::from(fleet.data_dir(0));
+    all_operational(&mut [fleet.launch(0, &[])]);
+    let files = fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+    let paths = Vec::from_iter(files.chain([dir]));
+    assert!(paths.len() > 2, "{paths:?}");
+    for path in &paths {
+        let mode = path.metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{path:?}");
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let mut nodes = [fleet.launch(0, &[])];
+    all_operational(&mut nodes);
+    nodes[0].logs(&["make it private"]);
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use funk::ShardId;
 use funk_state::{Error, Exported, IndexState};
+use futures_util::TryStreamExt;
 use futures_util::future::{try_join_all, try_join3};
 
 use super::{TestCluster, lock};
@@ -30,10 +31,13 @@ struct Failing {
 /// Returns the reason why the run fails. Work whose description contains one of the `allowed` texts may fail.
 pub(super) async fn check(cluster: &TestCluster, allowed: &[String]) -> Result<(), String> {
     let is_allowed = |text: &str| allowed.iter().any(|allowed| text.contains(allowed));
-    let found = match find_in_retries(cluster, &is_allowed).await {
-        Ok(None) => find_in_indexes(cluster, &is_allowed).await,
-        found => found,
-    };
+    let mut found = find_in_retries(cluster, &is_allowed).await;
+    if matches!(found, Ok(None)) {
+        found = find_unread_signals(cluster, &is_allowed).await;
+    }
+    if matches!(found, Ok(None)) {
+        found = find_in_indexes(cluster, &is_allowed).await;
+    }
     let (work, text) = match found {
         Ok(None) => return Ok(()),
         Ok(Some(found)) => found,
@@ -132,6 +136,22 @@ async fn list(cluster: &TestCluster) -> Result<Vec<Failing>, Error> {
         }
     }
     Ok(failing)
+}
+
+/// Finds a job of a strict kind that has ended with signals that nobody has taken (rule W15).
+async fn find_unread_signals(cluster: &TestCluster, is_allowed: &dyn Fn(&str) -> bool) -> Found {
+    let client = cluster.client();
+    let unread: Vec<_> = client.unread_signals(None, None).try_collect().await?;
+    let mut texts = unread.into_iter().filter(|it| it.reported).map(|it| {
+        let key = it.entity.key.or(it.entity.key_hex).unwrap_or_default();
+        format!(
+            "job {} of {} {key:?} has ended with unread signals; take them with `Kind::on_unread`",
+            it.job, it.entity.kind
+        )
+    });
+    Ok(texts
+        .find(|text| !is_allowed(text))
+        .map(|text| ("job", text)))
 }
 
 /// Finds an index that leaves an entity out, or that does not become ready.

@@ -209,6 +209,8 @@ async fn queries(client: EntityClient) -> Outcome {
 }
 
 mod steps {
+    use funk_state::{EntityClient, Error, Retry, StepOptions, UnreadSignal};
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -230,6 +232,9 @@ mod steps {
         pub(super) async fn release(id: String, hold: u64) -> Outcome {
             Ok(())
         }
+        pub(super) async fn price(id: String) -> Outcome<u64> {
+            Ok(1)
+        }
         pub(super) async fn undo(id: String, reservation: String) -> Outcome {
             Ok(())
         }
@@ -250,7 +255,9 @@ mod steps {
     }
 
     async fn start(mut order: Entity<Order>, paid: Paid) -> Outcome {
-        let orders = Kind::<Order>::new("order").job("fulfil", fulfil);
+        let orders = Kind::<Order>::new("order")
+            .strict_jobs()
+            .job("fulfil", fulfil);
         order.start_job("fulfil");
         order.signal_job("fulfil", "payment", &paid).await?;
         Ok(())
@@ -274,6 +281,92 @@ mod steps {
             .max_backoff(MINUTE);
         order.start_job_with("fulfil", policy);
         job.step_with("ship", policy, |id| warehouse::ship(id, hold))
+            .await?;
+        Ok(())
+    }
+
+    #[derive(Debug)]
+    struct Throttled(Duration);
+
+    impl std::fmt::Display for Throttled {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("throttled")
+        }
+    }
+
+    impl std::error::Error for Throttled {}
+
+    async fn options(job: Job<Order>, hold: u64) -> Outcome {
+        let options =
+            StepOptions::new()
+                .timeout(30 * SECOND)
+                .retry(|error, try_number| match error.downcast_ref() {
+                    Some(Throttled(delay)) => Retry::After(*delay),
+                    None if try_number < 5 => Retry::Backoff,
+                    None => Retry::Stop,
+                });
+        job.step_with_options("ship", options, |own| warehouse::ship(own.id, hold))
+            .await?;
+
+        let orders = Kind::<Order>::new("order")
+            .job("fulfil", fulfil)
+            .job_version("fulfil", 2);
+        let to_cents =
+            StepOptions::new().migrate(|_, euros| Ok((100 * u64::deserialize(euros)?).into()));
+        let price = job
+            .step_with_options("price", to_cents, |own| warehouse::price(own.id))
+            .await?;
+        Ok(())
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Sale {
+        payments: std::collections::BTreeSet<String>,
+    }
+
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Payment {
+        id: String,
+    }
+
+    impl Message for Payment {
+        type Reply = Result<(), Error>;
+    }
+
+    fn refund(sale: &mut Entity<Sale>, payment: String) {}
+
+    async fn paid(mut sale: Entity<Sale>, payment: Payment) -> Result<(), Error> {
+        if !sale.payments.insert(payment.id.clone()) {
+            return Ok(());
+        }
+        if !sale.signal_job("checkout", "paid", &payment.id).await? {
+            refund(&mut sale, payment.id);
+        }
+        Ok(())
+    }
+
+    async fn unread(mut sale: Entity<Sale>, signal: UnreadSignal) -> Result<(), BoxError> {
+        if signal.name == "paid" {
+            refund(&mut sale, signal.value()?);
+        }
+        Ok(())
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Ask;
+
+    impl Message for Ask {
+        type Reply = ();
+    }
+
+    async fn patterns(client: EntityClient, key: String) -> Outcome {
+        let sales = Kind::<Sale>::new("sale")
+            .strict_jobs()
+            .on(paid)
+            .on_unread(unread);
+        client.ask(key.clone(), Ask).await?;
+        let outcome = client
+            .job_outcome::<String>("chat", key, "answer", MINUTE)
             .await?;
         Ok(())
     }

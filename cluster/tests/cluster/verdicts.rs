@@ -68,6 +68,22 @@ fn a_timer_without_a_handler_fails_unless_it_is_allowed() {
 }
 
 #[test]
+fn w15_a_signal_that_a_strict_job_leaves_unread_fails() {
+    async fn ignore(job: funk_state::Job<u64>) -> Result<(), funk_state::BoxError> {
+        job.update(async |mut it| Ok(it.signal_job("pay", "paid", &1).await?))
+            .await
+            .map(drop)
+    }
+    let start: fn(&mut Entity<u64>) = |it| it.start_job("pay");
+    let reason = verdict(calm(), |kind| kind.strict_jobs().job("pay", ignore), start);
+    assert_has(
+        &reason,
+        "job pay of k \"ann\" has ended with unread signals",
+    );
+    assert_eq!(verdict(calm(), |kind| kind.job("pay", ignore), start), "");
+}
+
+#[test]
 fn a_misspelt_job_fails() {
     let reason = verdict(
         calm(),

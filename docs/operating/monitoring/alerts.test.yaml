@@ -150,6 +150,8 @@ tests:
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failing"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failed"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="signals-unread"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="indexes-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="overload"}', values: 0 1 0x7 1x10 0x9 }
@@ -176,6 +178,8 @@ tests:
           - { labels: '{alertname="FunkMessagesFail",condition="messages-failing"}', value: 1 }
           - { labels: '{alertname="FunkMessagesLate",condition="messages-late"}', value: 1 }
           - { labels: '{alertname="FunkJobsFail",condition="jobs-failing"}', value: 1 }
+          - { labels: '{alertname="FunkJobsHaveFailed",condition="jobs-failed"}', value: 1 }
+          - { labels: '{alertname="FunkSignalsUnread",condition="signals-unread"}', value: 1 }
           - { labels: '{alertname="FunkIndexesFail",condition="indexes-failing"}', value: 1 }
           - { labels: '{alertname="FunkJobsLate",condition="jobs-late"}', value: 1 }
           - { labels: '{alertname="FunkOverloaded",condition="overload"}', value: 1 }

@@ -203,6 +203,22 @@ groups:
         annotations:
           summary: "Jobs keep failing on {{ $labels.node }}"
           description: "`funk state jobs` lists them with their last error."
+      - alert: FunkJobsHaveFailed
+        expr: funk_condition{condition="jobs-failed"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs have failed for good, and wait for an operator"
+          description: "`funk state jobs --failed` lists them with their errors. `funk state retry --failed` resumes them."
+      - alert: FunkSignalsUnread
+        expr: funk_condition{condition="signals-unread"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs have ended without reading their signals"
+          description: "`funk state jobs --state unread` lists them. The program must take these signals."
       - alert: FunkIndexesFail
         expr: funk_condition{condition="indexes-failing"} == 1
         for: 5m

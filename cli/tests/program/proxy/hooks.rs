@@ -126,7 +126,7 @@ fn m22_a_failing_import_stalls_the_rollout() {
         let scratch = Scratch::new("proxy-rollout");
         let fleet = Fleet::new(&scratch, 2, None).growing().shards(2);
         let programs = ["old", name].map(Program::start);
-        let [_old, (_new, probes)] = [0, 1].map(|at| {
+        let [_old, (new, probes)] = [0, 1].map(|at| {
             let (mut node, _) = scratch.proxy(&format!(
                 "{} --app-version {at} --node-http 127.0.0.1:0 --upstream http://{} --key path:1 \
                  --acquire /acquire --export /export --import /import",
@@ -142,6 +142,7 @@ fn m22_a_failing_import_stalls_the_rollout() {
             assert_eq!(response.status(), 503, "{name}: {}", response.head);
             response.text()
         };
-        until(settled, |body| body.contains(hook) && body.contains("500"));
+        until(settled, |body| body.contains(hook));
+        new.logs(&["with 500"]);
     }
 }

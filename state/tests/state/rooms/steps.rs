@@ -146,7 +146,7 @@ impl World {
         .await;
     }
 
-    async fn restart_with(&mut self, entities: fn() -> EntitiesBuilder) {
+    pub(super) async fn restart_with(&mut self, entities: fn() -> EntitiesBuilder) {
         self.stop_all().await;
         self.entities = Box::new(move |_| Some(entities()));
         self.start_all().await;
@@ -532,6 +532,8 @@ fn steps_have_limits_of_their_own() {
                 assert!(error.to_string().contains("at most 10000"), "{error}");
             })
             .await;
+        // The other signals have woken it (rule W16).
+        world.await_wait("payment").await;
         assert!(world.signal("payment", 1).await);
         // The next step is one too many, but the handler of that failure has room for its own.
         until(async || world.room().await.text.contains("at most 10000")).await;

@@ -11,33 +11,33 @@ use super::*;
 use crate::conditions::reason;
 use crate::counter::sleep;
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-async fn succeed(job: &Job<Room>, name: &str) -> Result<(), BoxError> {
+pub(super) async fn succeed(job: &Job<Room>, name: &str) -> Result<(), BoxError> {
     job.step(name, |_| outside(name, ())).await
 }
 
-async fn fail(name: &str, error: impl Into<BoxError>) -> Result<(), BoxError> {
+pub(super) async fn fail(name: &str, error: impl Into<BoxError>) -> Result<(), BoxError> {
     effect(name);
     Err(error.into())
 }
 
 impl World {
-    async fn outcome(&self) -> JobOutcome<u64> {
+    pub(super) async fn outcome(&self) -> JobOutcome<u64> {
         self.client
             .job_outcome("room", "a", "order", 4 * TIMEOUT)
             .await
             .unwrap()
     }
 
-    async fn failure(&self) -> String {
+    pub(super) async fn failure(&self) -> String {
         match self.outcome().await {
             JobOutcome::Failed(reason) => reason,
             other => panic!("{other:?}"),
         }
     }
 
-    async fn take_unread(&self) -> String {
+    pub(super) async fn take_unread(&self) -> String {
         self.change("a", async |mut room| {
             let unread = room.take_unread_signals("order").await.unwrap();
             room.text = Vec::from_iter(

@@ -243,7 +243,8 @@ fn m21_a_rollout_stalls_at_the_first_node_whose_acquire_hook_fails() {
             let began = Instant::now();
             until("it loses the shard", || owns(0)).await;
             assert!(began.elapsed() < longest);
-            assert!(new.health().ready.unwrap_err().contains("a bad release"));
+            let reason = new.health().ready.unwrap_err();
+            assert!(reason.contains("`acquire`") && !reason.contains("a bad release"));
         }
         is_broken.store(false, Relaxed);
         all_settle(&world).await;

@@ -29,6 +29,7 @@ mod steps;
 mod streams;
 mod tails;
 mod timers;
+mod tries;
 mod upgrade;
 mod waiting;
 

@@ -181,3 +181,50 @@ fn a_repair_of_one_line_keeps_its_messages_and_the_jobs_of_other_keys() {
     );
     site.proxy.value("video").is(200, "encoded");
 }
+
+#[test]
+fn w14_failed_jobs_are_listed_resumed_and_discarded_by_filters() {
+    let site = Site::new("state-failed-jobs", "");
+    for (key, job, error) in [
+        ("a", "ship", "down"),
+        ("b", "ship", "lost"),
+        ("c", "mail", "down"),
+    ] {
+        let start = format!("/jobs/{job}?attempts=1");
+        assert_eq!(site.change(key, &[("PUT", &start, "")]), 200);
+        site.proxy.next("POST /job").peer.write(&format!(
+            "HTTP/1.1 500 X\r\ncontent-type: text/plain\r\nConnection: close\r\nContent-Length: 4\r\n\r\n{error}"
+        ));
+        let mut handler = site.proxy.next("POST /job");
+        handler.state("PUT", "/keep?exhausted=true").is(204, "");
+        handler.respond(200, "");
+    }
+    let keys = |filter: &str| {
+        let lines = site.state(&format!("jobs --json {filter}")).json();
+        String::from_iter(lines.iter().map(|line| line["key"].as_str().unwrap()))
+    };
+    until(|| keys("--failed"), |keys| keys == "cab");
+    assert_eq!(keys("--job ship"), "ab");
+    assert_eq!(keys("--failed --error down"), "ca");
+    assert_eq!(keys("--state waiting"), "");
+    let line = site.state("jobs proxy b").succeeds().to_owned();
+    assert!(
+        line.contains("can be resumed") && line.contains("lost"),
+        "{line}"
+    );
+    until(
+        || site.get("/metrics"),
+        |metrics| metrics.contains(r#"condition="jobs-failed"} 1"#),
+    );
+
+    site.state("retry --failed --dry-run").succeeds();
+    site.state("cancel --failed --compensate")
+        .fails(2, &["resume it first"]);
+    site.state("cancel --failed --job mail").succeeds();
+    assert_eq!(keys("--failed"), "ab");
+    site.state("retry --failed --error down --rate 10")
+        .succeeds();
+    let resumed = site.proxy.next("POST /job");
+    assert_eq!(resumed.request.header("funk-failure"), None);
+    assert_eq!([keys("--failed"), keys("--state running")], ["b", "a"]);
+}

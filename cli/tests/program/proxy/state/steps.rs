@@ -6,13 +6,13 @@ use super::postgres_server::Postgres;
 use super::puppet::{Handler, Puppet};
 use crate::common::{Ran, Scratch, until};
 
-fn state(scratch: &Scratch, proxy: &Puppet, arguments: &str) -> Ran {
+pub(super) fn state(scratch: &Scratch, proxy: &Puppet, arguments: &str) -> Ran {
     let arguments = format!("state {arguments} --connect {}", proxy.node.addr);
     scratch.funk(&Vec::from_iter(arguments.split(' ')))
 }
 
 #[track_caller]
-fn attempt(proxy: &Puppet, number: &str, failure: Option<&str>) -> Handler {
+pub(super) fn attempt(proxy: &Puppet, number: &str, failure: Option<&str>) -> Handler {
     let job = proxy.next("POST /job");
     assert_eq!(job.request.header("funk-attempt"), Some(number));
     assert_eq!(job.request.header("funk-failure"), failure);

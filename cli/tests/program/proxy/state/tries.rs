@@ -1,0 +1,73 @@
+//! Each try of a step is a transaction (rule W13).
+
+use super::collections::request;
+use super::puppet::{Handler, Message, Puppet, send_to};
+use super::steps::attempt;
+use crate::common::Scratch;
+
+struct Try<'a> {
+    job: &'a Handler,
+    header: String,
+}
+
+impl<'a> Try<'a> {
+    #[track_caller]
+    fn begin(job: &'a Handler, step: &str, number: &str) -> Self {
+        let begun = job.state("POST", &format!("/steps/{step}?errors=true&tries=true"));
+        begun.is(201, "");
+        let text = begun.text();
+        let (id, own) = text.split_once(' ').unwrap();
+        assert_eq!(own, number);
+        let header = format!("funk-step: {id}\r\n");
+        Self { job, header }
+    }
+
+    fn send(&self, method: &str, below: &str, body: &str) -> Message {
+        send_to(method, &self.job.url(below), &self.header, body.as_bytes()).read()
+    }
+}
+
+fn running_job(scratch: &Scratch) -> (Puppet, Handler) {
+    let proxy = Puppet::alone(scratch, "--state log --job /job");
+    request(&proxy, "k", &["PUT  0", "PUT /jobs/a"], 200);
+    let job = attempt(&proxy, "1", None);
+    assert_eq!(job.request.header("funk-tries"), Some("true"));
+    (proxy, job)
+}
+
+#[test]
+fn w13_the_changes_of_a_try_are_committed_only_with_its_result() {
+    let scratch = Scratch::new("state-tries");
+    let (proxy, job) = running_job(&scratch);
+    let credit = Try::begin(&job, "credit", "1");
+    credit.send("PUT", "", "1").is(204, "");
+    let error = r#"{"message": "down"}"#;
+    assert!(credit.send("PUT", "/steps/credit/error", error).status() < 300);
+    credit.send("POST", "/commit", "").is(204, "");
+    proxy.value("k").is(200, "0");
+
+    let credit = Try::begin(&job, "credit", "2");
+    credit.send("PUT", "", "2").is(204, "");
+    let other = Try::begin(&job, "other", "1");
+    other.send("PUT", "/steps/other", "done").is(204, "");
+    proxy.value("k").is(200, "0");
+    credit.send("PUT", "/steps/credit", "done").is(204, "");
+    proxy.value("k").is(200, "2");
+}
+
+#[test]
+fn w13_a_try_cannot_commit_changes_after_an_outdated_read() {
+    let scratch = Scratch::new("state-tries-outdated");
+    let (proxy, job) = running_job(&scratch);
+    let [first, second, reader] = ["first", "second", "reader"].map(|step| {
+        let own = Try::begin(&job, step, "1");
+        own.send("GET", "", "").is(200, "0");
+        own
+    });
+    first.send("PUT", "", "first").is(204, "");
+    second.send("PUT", "", "second").is(204, "");
+    first.send("PUT", "/steps/first", "").is(204, "");
+    second.send("PUT", "/steps/second", "").is(203, "");
+    reader.send("PUT", "/steps/reader", "").is(204, "");
+    proxy.value("k").is(200, "first");
+}

@@ -1,0 +1,176 @@
+//! Rule W14: a failure is compensated or kept.
+
+use funk::versions::VersionRange;
+use funk_state::backup::IfNotEmpty;
+use funk_state::{BoxError, FailedJob, GiveUp, Job, JobOutcome, RetryPolicy, StepOptions, StepTry};
+use futures_util::TryStreamExt;
+
+use super::steps::{HOUR, effect, effects, order, outside, program};
+use super::workflows::{fail, succeed};
+use super::*;
+use crate::conditions::reason;
+
+fn without_compensation() -> EntitiesBuilder {
+    Entities::builder().kind(kind().job("order", order))
+}
+
+/// The carrier is down for the first two tries. Each try notes its id.
+async fn charge_and_ship(job: Job<Room>) -> Result<(), BoxError> {
+    _ = job.step("card", |_| fail("card", "declined")).await;
+    succeed(&job, "charge").await?;
+    let ship = async |own: StepTry| {
+        effect(own.id);
+        (own.number > 2).then_some(()).ok_or("the carrier is down")
+    };
+    let options = StepOptions::new().policy(RetryPolicy::default().attempts(2));
+    job.step_with_options("ship", options, ship).await?;
+    Ok(job.set_result(&7).await?)
+}
+
+impl World {
+    async fn failed_jobs(&self) -> Vec<FailedJob> {
+        let listed = self.client.failed_jobs(None, None);
+        listed.try_collect().await.unwrap()
+    }
+
+    async fn await_failed_job(&self) -> FailedJob {
+        until(async || !self.failed_jobs().await.is_empty()).await;
+        self.failed_jobs().await.remove(0)
+    }
+
+    pub(super) fn warning(&self, name: &str) -> Option<String> {
+        self.nodes.keys().find_map(|n| reason(self, *n, name))
+    }
+}
+
+#[test]
+fn w14_a_job_that_runs_out_of_attempts_is_kept_and_resumes_where_it_has_failed() {
+    simulate(async {
+        let mut world = World::with(without_compensation).await;
+        program(charge_and_ship);
+        world.order().await;
+        let failed = world.await_failed_job().await;
+        assert_eq!(failed.step.as_deref(), Some("ship"));
+        assert!(failed.failure.contains("the carrier is down"));
+        until(async || world.warning("jobs-failed").is_some()).await;
+        assert!(!world.warning("jobs-failed").unwrap().contains("carrier"));
+        assert!(!world.signal("late", 1).await);
+
+        world.crash_owner().await;
+        assert!(world.client.resume_failed_job(&failed).await.unwrap());
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
+        let ran = effects(0).await;
+        assert_eq!(ran, ["card", "charge", &ran[2], &ran[2], &ran[2]]);
+        assert!(!world.client.resume_failed_job(&failed).await.unwrap());
+        until(async || world.warning("jobs-failed").is_none()).await;
+    });
+}
+
+#[test]
+fn w14_a_kept_job_outlasts_an_import_and_a_restore() {
+    simulate(async {
+        let world = World::with(without_compensation).await;
+        program(charge_and_ship);
+        world.order().await;
+        let failed = world.await_failed_job().await;
+        let lines = world.client.export(shard_of("a"));
+        let lines = lines.map_ok(|line| serde_json::to_string(&line).unwrap());
+        let lines: Vec<_> = lines.try_collect().await.unwrap();
+        assert!(world.client.discard_failed_job(&failed).await.unwrap());
+        assert!(world.failed_jobs().await.is_empty());
+
+        world.import(&lines).await;
+        let backup = world.back_up().await;
+        world.change("a", async |mut room| room.delete()).await;
+        assert!(world.failed_jobs().await.is_empty());
+        world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
+        let failed = world.await_failed_job().await;
+        assert!(world.client.resume_failed_job(&failed).await.unwrap());
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
+        assert_eq!(effects(0).await.len(), 5);
+    });
+}
+
+#[test]
+fn w14_a_job_that_gives_up_is_not_kept() {
+    simulate(async {
+        let world = World::with(without_compensation).await;
+        program(async |job| {
+            succeed(&job, "refund").await?;
+            Err(GiveUp::new("sold out").into())
+        });
+        world.order().await;
+        assert_eq!(world.failure().await, "sold out");
+        world.await_no_job().await;
+        assert!(world.failed_jobs().await.is_empty());
+    });
+}
+
+#[test]
+fn w14_a_handler_that_keeps_the_steps_runs_anew_after_each_failure() {
+    async fn notify(job: Job<Room>, _: String) -> Result<(), BoxError> {
+        job.step("notify", |id| outside(id, ())).await?;
+        Ok(job.keep_steps().await?)
+    }
+    simulate(async {
+        let kinds = || Entities::builder().kind(kind().job("order", order).on_job_failed(notify));
+        let world = World::with(kinds).await;
+        program(async |_| Err(GiveUp::new("no").into()));
+        world.order().await;
+        let first = world.await_failed_job().await;
+        world
+            .change("a", async |mut room| {
+                assert!(room.resume_job("order").await.unwrap());
+            })
+            .await;
+        world.await_failed_job().await;
+        let ids = effects(0).await;
+        assert!(ids.len() == 2 && ids[0] != ids[1], "{ids:?}");
+        assert!(!world.client.resume_failed_job(&first).await.unwrap());
+    });
+}
+
+#[test]
+fn w14_a_start_waits_for_the_compensation() {
+    async fn undo(job: Job<Room>, _: String) -> Result<(), BoxError> {
+        job.wait_for::<u64>("approved", HOUR).await?;
+        succeed(&job, "undo").await
+    }
+    simulate(async {
+        let kinds = || Entities::builder().kind(kind().job("order", order).on_job_failed(undo));
+        let world = World::with(kinds).await;
+        program(async |job| {
+            succeed(&job, "reserve").await?;
+            match job.wait_for::<u64>("paid", HOUR).await? {
+                Some(0) => Err(GiveUp::new("unpaid").into()),
+                paid => Ok(job.set_result(&paid).await?),
+            }
+        });
+        world.order().await;
+        world.signal("paid", 0).await;
+        world.await_wait("approved").await;
+        world.order().await;
+        assert!(world.signal("paid", 7).await && world.signal("approved", 1).await);
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
+        assert_eq!(effects(0).await, ["reserve", "undo", "reserve"]);
+    });
+}
+
+#[test]
+fn w14_no_job_is_kept_while_a_node_could_not_read_it() {
+    simulate(async {
+        let mut world = World::new(|_| Some(without_compensation()));
+        world.describe = Box::new(|_, builder| {
+            builder.versions(VersionRange {
+                newest: 7,
+                ..VersionRange::SPOKEN
+            })
+        });
+        world.start_all().await;
+        program(charge_and_ship);
+        world.order().await;
+        assert!(world.failure().await.contains("the carrier is down"));
+        world.await_no_job().await;
+        assert!(world.failed_jobs().await.is_empty());
+    });
+}
