@@ -7,6 +7,7 @@ printed as a line for .ci/checks/jobs/pinned.jsonl. FUNK_FIRST_SEED chooses the 
 import argparse
 import json
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 
 from ..arguments import absolute, parser_of, require_program
@@ -42,6 +43,18 @@ class Runner:
         if options.upgrade_from:
             self.rules = replace(self.rules, can_resume=not options.released_sdk)
 
+    def batches(self, pinned: dict[str, Json], seeds: range) -> Iterator[tuple[int, dict[str, Json]]]:
+        """The scenarios of each cluster, with its seed."""
+        is_simulated = self.options.language == "rust"
+        # A simulated batch must repeat when its seed is the first, so the pinned scenarios cannot be part of it.
+        if pinned and (is_simulated or not seeds):
+            yield seeds.start, pinned
+            pinned = {}
+        size = SIMULATED_BATCH if is_simulated else BATCH
+        for first in seeds[::size]:
+            yield first, pinned | {f"seed {seed}": generate(seed, self.api) for seed in range(first, min(first + size, seeds.stop))}
+            pinned = {}
+
     def run(self, scenarios: list[Json], seed: int, rules: Rules) -> list[Play]:
         options = self.options
         if options.language == "rust":
@@ -69,7 +82,7 @@ class Runner:
             examples = [shrink(min(failed.values(), key=lambda play: len(play.events)), lambda scenarios: self.run(scenarios, seed, rules))]
         for example in examples:
             print(f"\n{example.report()}\n{json.dumps(example.scenario)}")
-        raise Failed(f"{len(failed)} of {len(plays)} scenarios break a rule, in the batch from seed {seed}")
+        raise Failed(f"{len(failed)} of {len(plays)} scenarios break a rule, in the batch from FUNK_FIRST_SEED={seed}")
 
 
 def main() -> None:
@@ -93,14 +106,13 @@ def main() -> None:
     if options.released_sdk and not (options.released_api or options.upgrade_from):
         parser.error("--released-sdk needs --released-api or --upgrade-from")
     first, runner = seed_random(default=0), Runner(options)
-    scenarios = read_pinned(options.pinned, options.only) if runner.api is Api.CURRENT else {}
-    scenarios |= {f"seed {seed}": generate(seed, runner.api) for seed in range(first, first + options.count * (not options.only))}
-    expect(scenarios, "there is no scenario to run")
-    names, events = list(scenarios), Counter[str]()
-    batch = SIMULATED_BATCH if options.language == "rust" else BATCH
-    for start in range(0, len(names), batch):
-        events += runner.check({name: scenarios[name] for name in names[start : start + batch]}, first + start)
-    print(f"{len(names)} scenarios hold, with {events['start']} attempts, {events['try']} tries and {events['order']} orders")
+    pinned = read_pinned(options.pinned, options.only) if runner.api is Api.CURRENT else {}
+    count = 0 if options.only else options.count
+    expect(pinned or count, "there is no scenario to run")
+    events = Counter[str]()
+    for seed, scenarios in runner.batches(pinned, range(first, first + count)):
+        events += runner.check(scenarios, seed)
+    print(f"{len(pinned) + count} scenarios hold, with {events['start']} attempts, {events['try']} tries and {events['order']} orders")
 
 
 main()

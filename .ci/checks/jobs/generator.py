@@ -59,7 +59,7 @@ class Generator:
         return " ".join(filter(None, [writes, pause, last, end]))
 
     def step(self, is_alone: bool, is_in_race: bool = False, failing: float = 0.35) -> Json:
-        options: Json = {}
+        options: Json = {"migrate": True} if self.chance(0.4) else {}
         if self.chance(0.35) and (self.api is Api.CURRENT or not is_in_race):
             options["attempts"] = self.random.randint(1, 3)
         if self.api is Api.CURRENT:
@@ -145,7 +145,13 @@ class Generator:
 
     def scenario(self) -> Json:
         kinds = {"plain": 1, "compensated": 2} | ({} if self.api is Api.UPGRADE else {"strict": 1, "complete": 3})
+        kinds |= {"unmarked": 2} if self.api is Api.CURRENT else {}
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
+        if not KINDS[scenario["kind"]].marks_steps:
+            # Only a step without options can omit its mark.
+            for _ in range(3):
+                step = self.step(is_alone=True)
+                scenario["job"].insert(self.random.randint(0, len(scenario["job"])), {field: step[field] for field in ("op", "name", "tries")})
         if self.chance(0.2):
             scenario["attempts"] = self.random.randint(1, 3)
         if KINDS[scenario["kind"]].handles_failures:

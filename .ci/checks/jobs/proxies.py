@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..client import request
+from ..client import UNAVAILABLE, request
 from ..cluster import Cluster, crash
 from ..commands import Variables, expect, output, run
 from ..processes import TIMEOUT, Command
@@ -98,8 +98,9 @@ def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[st
 
     def attempt() -> list[str]:
         response = request(next(ports), f"/{kind}/{key}", method="POST", body=json.dumps(commands))
-        if response.status != 200:
+        if response.status in UNAVAILABLE:
             raise http.client.HTTPException(f"{response.status} {response.text}")
+        expect(response.status == 200, f"the order {commands} for {key}: {response.status} {response.text}")
         return list(json.loads(response.text))
 
     return cluster.until(f"the order {commands} for {key}", attempt)

@@ -11,7 +11,7 @@
 
 Each operation has `op`. With `only`, it exists in only that release of the program, 1 or 2.
 
-  step       `name`, `tries`, and the options `attempts`, `timeout` and `retry`: the number of the try from which the program stops retrying
+  step       `name`, `tries`, and the options `attempts`, `timeout`, `migrate` and `retry`: the number of the try from which the program stops retrying
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
   sleep      `name` and `timeout`
@@ -52,6 +52,7 @@ class Kind:
     is_strict: bool
     handles_failures: bool
     handles_unread: bool
+    marks_steps: bool = True
 
 
 KINDS = {
@@ -59,6 +60,7 @@ KINDS = {
     "strict": Kind(is_strict=True, handles_failures=False, handles_unread=False),
     "compensated": Kind(is_strict=False, handles_failures=True, handles_unread=False),
     "complete": Kind(is_strict=True, handles_failures=True, handles_unread=True),
+    "unmarked": Kind(is_strict=False, handles_failures=True, handles_unread=False, marks_steps=False),
 }
 
 
@@ -91,7 +93,8 @@ def _step_ends(step: Json, is_in_race: bool, is_caught: bool, has_limit: bool, m
         return False
     if "retry" in step and "attempts" not in step:
         return False
-    always_fails = ends[-1] == "throw" or (ends[-1] == "hang" and "timeout" in step)
+    # Any effect may outlast a timeout.
+    always_fails = ends[-1] == "throw" or ("timeout" in step and step["tries"][-1] != "return")
     return not always_fails or is_caught or (may_fail and (has_limit or "attempts" in step))
 
 

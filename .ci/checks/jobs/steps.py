@@ -1,4 +1,4 @@
-"""The model of steps and their tries: the rules W1, W6, W7, W10, W13, W16 and W17.
+"""The model of steps and their tries: the rules W1, W6, W7, W10, W13, W16 to W18.
 
 An attempt that has been replaced may log its events late. So a fact binds only the operations that were called after it was seen.
 """
@@ -55,7 +55,7 @@ class Steps:
             writer, reader = source.call.attempt, call.attempt
             if reader.version is not None:
                 require(writer.release <= reader.release, "versions", f"older code has read the result of {source}")
-                is_migrated = writer.release < reader.release and source.step["op"] == "step"
+                is_migrated = writer.release < reader.release and "migrate" in source.step
                 require(migrated == (str(writer.release) if is_migrated else ""), "versions", f"the result of {source} was read as {call.outcome['value']}")
 
     def check_errors(self) -> None:
@@ -120,7 +120,7 @@ class Steps:
                 for each in self.tries.get((event["run"], name), ()):
                     require(id == each.id or (id is None and each.at > event["at"]), "ids", f"`begun` has returned {id} for {each}")
                 was_called = any(call.attempt.scope == event["run"] and step["name"] == name for call in self.calls for step in call.steps)
-                require(id is None or was_called, "ids", f"`begun` has returned an id for {name}, which was never called")
+                require(id is None or was_called or not self.kind.marks_steps, "ids", f"`begun` has returned an id for {name}, which was never called")
 
     def check_changes(self) -> None:
         for tries in self.tries.values():

@@ -159,12 +159,12 @@ class Attempt {
     return job.race(name, { signals, events, steps: Object.fromEntries(steps), timeout });
   }
 
-  options({ attempts, timeout, retry }) {
+  options({ attempts, timeout, retry, migrate }) {
     return {
       ...(attempts && policy(attempts)),
       ...(timeout && { timeout }),
       ...(retry && { retry: (_, number) => number < retry && BACKOFF }),
-      ...(IS_CURRENT && { migrate: (version, old) => `${old}<${version}` }),
+      ...(IS_CURRENT && migrate && { migrate: (version, old) => `${old}<${version}` }),
     };
   }
 
@@ -218,16 +218,16 @@ const commands = {
 async function serve(flow, request, response) {
   const [order, entry, replies] = [await json(request), newToken(), []];
   const hasJob = await flow.hasJob(JOB);
-  const ledger = (await flow.log('ledger').read({ limit: 1000 })).map(({ value }) => value);
+  const ledger = (await flow.log('ledger').last(1000)).map(({ value }) => value);
   const count = order.length > 0 && { count: await increment(flow) };
   for (const [verb, name] of order.map((command) => command.split(' '))) replies.push(await commands[verb](flow, name, `${entry}.${replies.length}`));
   record(flow, 'order', { do: order, replies, has_job: hasJob, release: RELEASE, ...count }, entry);
   response.end(JSON.stringify([...ledger, entry]));
 }
 
-function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false } = {}) {
+function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false, markSteps = true } = {}) {
   const flows = new Kind(name, IS_CURRENT ? { strictJobs: isStrict } : {});
-  flows.job(JOB, (job) => new Attempt(job).run(false), { version: RELEASE });
+  flows.job(JOB, (job) => new Attempt(job).run(false), { version: RELEASE, markSteps });
   if (handlesFailures) flows.onJobFailed((job) => new Attempt(job).run(true));
   if (handlesUnread && IS_CURRENT) flows.onUnread((flow, { value }) => void record(flow, 'unread', { value }));
   return flows;
@@ -238,7 +238,9 @@ const kinds = [
   kind('strict', { isStrict: true }),
   kind('compensated', { handlesFailures: true }),
   kind('complete', { isStrict: true, handlesFailures: true, handlesUnread: true }),
+  kind('unmarked', { handlesFailures: true, markSteps: false }),
 ];
 const handlers = new Map(kinds.map((flows) => [flows.name, flows.nodeHandler((request) => request.url.split('/')[2], serve)]));
-const server = createServer((request, response) => handlers.get(request.url.split('/')[1])(request, response));
+const notFound = (_, response) => response.writeHead(404).end();
+const server = createServer((request, response) => (handlers.get(request.url.split('/')[1]) ?? notFound)(request, response));
 attach(server.listen(process.env.PORT, '127.0.0.1'), kinds);

@@ -165,7 +165,7 @@ class Attempt:
         options = policy(step["attempts"]) if "attempts" in step else {}
         options |= {"timeout": step["timeout"]} if "timeout" in step else {}
         options |= {"retry": lambda _, number: number < step["retry"] and BACKOFF} if "retry" in step else {}
-        return options | ({"migrate": lambda version, old: f"{old}<{version}"} if IS_CURRENT else {})
+        return options | ({"migrate": lambda version, old: f"{old}<{version}"} if IS_CURRENT and "migrate" in step else {})
 
     def restart(self) -> str:
         if not count_run(self.job.key, "restart"):
@@ -245,9 +245,9 @@ async def hand_back(flow: AsyncEntity, signal: Any) -> None:
     record(flow, "unread", value=signal.value)
 
 
-def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False) -> Kind:
+def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False, mark_steps: bool = True) -> Kind:
     flows = Kind(name, int, **({"strict_jobs": is_strict} if IS_CURRENT else {}))
-    flows.job(JOB, **({"version": RELEASE} if IS_CURRENT else {}))(run_job)
+    flows.job(JOB, **({"version": RELEASE, "mark_steps": mark_steps} if IS_CURRENT else {}))(run_job)
     if handles_failures:
         flows.on_job_failed(compensate)
     if handles_unread and IS_CURRENT:
@@ -255,5 +255,11 @@ def kind(name: str, is_strict: bool = False, handles_failures: bool = False, han
     return flows
 
 
-kinds = [kind("plain"), kind("strict", is_strict=True), kind("compensated", handles_failures=True), kind("complete", True, True, True)]
+kinds = [
+    kind("plain"),
+    kind("strict", is_strict=True),
+    kind("compensated", handles_failures=True),
+    kind("complete", is_strict=True, handles_failures=True, handles_unread=True),
+    kind("unmarked", handles_failures=True, mark_steps=False),
+]
 uvicorn.run(FunkMiddleware(serve, kinds), port=int(os.environ["PORT"]), log_level="warning", lifespan="off", ws="none")
