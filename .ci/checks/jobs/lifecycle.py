@@ -159,6 +159,8 @@ def _obey(state: State, command: str, value: str, is_ensured: bool) -> Iterator[
             yield state.enter(Phase.RUNNING), True
         case "resume", _:
             yield state, False
+        case "take", Phase.KEPT:
+            yield replace(state, left=frozenset(), mailbox=()), sorted(state.leave(state.mailbox).left)
         case "take", _:
             yield replace(state, left=frozenset()), sorted(state.left)
         case _:
