@@ -12,7 +12,7 @@ from typing import Any
 import httpx2
 import pytest
 from funk_cluster._errors import load_error, store_error
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 
 
 @dataclass
@@ -65,6 +65,9 @@ def test_retry_after_is_the_only_header_that_is_kept(is_strict: bool) -> None:
     loaded = load_error(store_error(load_error(stored := store_error(raised.value), is_strict=is_strict)), is_strict=is_strict)
     assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.headers["RETRY-AFTER"] == "7"
     assert (loaded.response.text, b"secret" in stored) == ("", False)
+    assert (loaded.response.is_client_error, loaded.response.is_server_error) == (True, False)
+    with pytest.raises(RuntimeError if is_strict else AttributeError):
+        assert loaded.response.content
     with pytest.raises(RuntimeError if is_strict else KeyError):
         loaded.response.headers["set-cookie"]
 
@@ -79,3 +82,15 @@ def test_a_dropped_attribute_is_none_with_a_warning_unless_the_kind_is_strict(ca
     for owner, name in [(strict, "body"), (strict.reply, "items")]:
         with pytest.raises(RuntimeError, match="classify the error inside the step"):
             getattr(owner, name, None)
+
+
+def test_a_validation_error_keeps_its_details_or_says_that_it_lacks_them() -> None:
+    def copy(count: int) -> Any:
+        with pytest.raises(ValidationError) as raised:
+            TypeAdapter(list[int]).validate_python(["x"] * count)
+        return load_error(store_error(raised.value), is_strict=True)
+
+    assert [(line["type"], line["loc"]) for line in copy(2).errors()] == [("int_parsing", (0,)), ("int_parsing", (1,))]
+    assert isinstance(copy(2), ValidationError) and str(copy(2)).startswith("2 validation errors for list[int]")
+    with pytest.raises(RuntimeError, match="'errors'"):
+        copy(200).errors()

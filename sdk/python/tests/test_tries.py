@@ -1,10 +1,13 @@
 """Each try of a step is a transaction, failed jobs are kept, and unread signals are handed back."""
 
+import asyncio
+import math
 from itertools import islice
 from typing import Any
 
 import pytest
 from funk_cluster import JobFailed, Kind, Step, transaction
+from funk_cluster._steps import Options, Retry
 from funk_cluster.testing import Cluster
 from tries import guarded, trials
 
@@ -89,6 +92,38 @@ def test_a_resumed_job_repeats_no_stored_step_and_keeps_its_ids(key: str, kind: 
     runs = kind.job_result_sync(key, job)
     assert [(name, number) for name, number, _ in runs] == [("charge", 1), ("ship", 1), ("ship", 2), ("ship", 3)]
     assert len({id for *_, id in runs}) == 2
+
+
+def test_a_parent_that_has_failed_with_its_child_asks_again(key: str) -> None:
+    with pytest.raises(JobFailed, match="JobFailed"):
+        run(key, "parent")
+    with transaction(key, kind=trials) as trial:
+        assert trial.resume_job("ship") and trial.resume_job("parent")
+    assert trials.job_result_sync(key, "parent") == 4
+
+
+def test_a_job_whose_result_cannot_be_stored_is_kept(key: str) -> None:
+    with pytest.raises(JobFailed, match="cannot be stored"):
+        run(key, "unstorable")
+    with transaction(key, kind=trials) as trial:
+        trial.set(1)
+        assert trial.resume_job("unstorable")
+    assert trials.job_result_sync(key, "unstorable") == ["charge"]
+
+
+@pytest.mark.parametrize(
+    ("retry", "decision"),
+    [
+        (lambda error, _: error.response, {"retry": "true"}),
+        (lambda *_: None, {"retry": "true"}),
+        (lambda *_: asyncio.sleep(0), {"retry": "true"}),
+        (lambda *_: math.nan, {"retry": "true"}),
+        (lambda *_: -1, {"delay": "0.000000"}),
+        (lambda *_: 10**400, {"delay": "31536000.000000"}),
+    ],
+)
+def test_a_faulty_retry_function_leaves_the_policy_in_force(retry: Retry, decision: dict[str, str]) -> None:
+    assert Options.parse({"attempts": 3, "retry": retry}).parameters_after(OSError(), 1) == {"attempts": "3", **decision}
 
 
 def test_a_plain_step_without_a_mark_needs_no_request_and_has_its_usual_id(key: str) -> None:

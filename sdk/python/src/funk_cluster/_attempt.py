@@ -13,7 +13,7 @@ from . import _running, _wire
 from ._branches import Branches, beside, complete, nested_operations, pause, retrieve, settle, shielded
 from ._codec import Codec, load
 from ._due import WAIT, Due
-from ._errors import CutOff, GiveUp, StepConflict, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._errors import CutOff, StepConflict, Unstorable, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._mutex import Mutex
 from ._permits import PERMITTED, Permit
 from ._replay import Replay
@@ -157,7 +157,7 @@ class Attempt:
             if len(data) > MAX_RESULT_BYTES:
                 raise ValueError(f"it has {len(data)} bytes; at most {MAX_RESULT_BYTES} are allowed")
         except Exception as error:
-            self.abort(GiveUp(f"the result of {name!r} cannot be stored: {error}"))
+            self.abort(Unstorable(f"the result of {name!r} cannot be stored: {error}"))
         return data
 
     def decode(self, model: Any, data: bytes, *, has_version: bool = False, migrate: Migrate | None = None) -> Any:
@@ -581,7 +581,8 @@ class Attempt:
         is_understood = session.has_tries if reason else session.has_workflows and not session.cancelled.is_set()
         reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if is_understood]
         if reason:
-            reports.append(operation("POST", "/fail", reason.encode(errors="replace")))
+            is_kept = session.has_tries and isinstance(error, Unstorable)
+            reports.append(operation("POST", "/fail" + "?keep=true" * is_kept, reason.encode(errors="replace")))
         if reports:
             await session.arun(session.end("rollback"))
         for report in reports:

@@ -13,6 +13,8 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+from pydantic_core import PydanticCustomError, ValidationError
+
 from ._tasks import logger
 
 MAX_STORED_BYTES = 16 << 10
@@ -28,11 +30,23 @@ DROPPED, RETRY_AFTER = "__dropped__", "__retry_after__"
 STRICT = "__strict__"
 MAX_DROPPED_NAMES = 20
 MAX_NAME_BYTES = 40
+# The properties of HTTPX and Requests that follow from a response's status.
+STATUS_CLASSES = {
+    "ok": range(400),
+    "is_success": range(200, 300),
+    "is_error": range(400, 600),
+    "is_client_error": range(400, 500),
+    "is_server_error": range(500, 600),
+}
 ADVICE = "is not stored with the error of a step; classify the error inside the step, and return or raise what the job needs"
 
 
 class GiveUp(Exception):
     """Raise `GiveUp(reason)` in a job or in one of its steps to fail for good. The kind's `on_job_failed` handler gets the reason."""
+
+
+class Unstorable(GiveUp):
+    """A result cannot be stored. The program has not chosen to give up, so the job is kept."""
 
 
 class JobFailed(Exception):
@@ -79,9 +93,11 @@ class StoredObject(SimpleNamespace):
     """What is kept of an attribute that is an object."""
 
     def __getattr__(self, name: str) -> Any:
-        if name not in vars(self).get(DROPPED, ()):
+        is_strict = STRICT in vars(self)
+        # A property of the original's class is missing too, although it was not dropped.
+        if name not in vars(self).get(DROPPED, ()) and (name.startswith("_") or not is_strict):
             raise AttributeError(f"the attribute {name!r} {ADVICE}")
-        _report_missing(f"the attribute {name!r}", STRICT in vars(self))
+        _report_missing(f"the attribute {name!r}", is_strict)
         return None
 
 
@@ -90,6 +106,9 @@ class StoredResponse(StoredObject):
 
     def json(self) -> Any:
         return json.loads(self.text)
+
+    def __getattr__(self, name: str) -> Any:
+        return self.status_code in STATUS_CLASSES[name] if name in STATUS_CLASSES else super().__getattr__(name)
 
 
 class StoredHeaders(Mapping[str, str]):
@@ -183,7 +202,7 @@ def _unpack(packed: Any, is_strict: bool) -> Any:
                 return members
             for name in members.get(DROPPED, ()):
                 members.pop(name, None)
-            if is_strict and DROPPED in members:
+            if is_strict:
                 members[STRICT] = True
             return (StoredObject if tag == "object" else StoredResponse)(**members)
         case ["error", fields]:
@@ -205,6 +224,12 @@ def _pack_error(error: BaseException, depth: int) -> dict[str, Any]:
     fields = vars(error) | {name: value for name in slots if name not in earlier and (value := getattr(error, name, None)) is not None}
     fields = {name: value for name, value in fields.items() if not name.startswith("__")}
     packed = {name: (not isinstance(value, dict) and _pack_headers(name, value)) or small(value) for name, value in fields.items() if depth}
+    validation = None
+    if isinstance(error, ValidationError) and "errors" not in earlier:
+        # Without the inputs, which may have secrets.
+        lines = [[line["type"], line["loc"], line["msg"]] for line in error.errors()]
+        validation = [error.title, lines] if depth and len(json.dumps(lines)) <= MAX_ITEM_BYTES else None
+        earlier = [*earlier, *["errors"] * (not validation)]
     return {
         "classes": [*map(_name, models)],
         "text": str(error)[:MAX_MESSAGE_CHARACTERS],
@@ -212,6 +237,7 @@ def _pack_error(error: BaseException, depth: int) -> dict[str, Any]:
         "fields": packed,
         "dropped": _dropped(fields, packed, earlier),
         "cause": small(error.__cause__),
+        **({"validation": validation} if validation else {}),
     }
 
 
@@ -226,7 +252,9 @@ def _unpack_error(stored: dict[str, Any], is_strict: bool) -> Exception:
 
     def build(model: Any) -> Exception:
         # Without `__init__`, whose parameters are not known. Pydantic's errors can only be made in its own way.
-        error: Exception = model.from_exception_data(text, []) if hasattr(model, "from_exception_data") else model.__new__(model, *arguments)
+        title, lines = stored.get("validation") or (text, [])
+        details = [{"type": PydanticCustomError(code, message), "loc": tuple(path), "input": None} for code, path, message in lines]
+        error: Exception = model.from_exception_data(title, details) if hasattr(model, "from_exception_data") else model.__new__(model, *arguments)
         fields = {name: _unpack(value, is_strict) for name, value in stored["fields"].items() if name not in dropped}
         for name, value in (fields | {"args": arguments, "__cause__": _unpack(stored["cause"], is_strict)}).items():
             BaseException.__setattr__(error, name, value)

@@ -10,6 +10,7 @@ from typing import Any, Unpack, overload
 from ._attempt import TIMED_OUT, Action, Attempt, NotYet
 from ._branches import beside, complete
 from ._entity import AsyncEntity, BaseEntity, Entity
+from ._errors import JobFailed
 from ._keys import Key
 from ._kind import Kind
 from ._outcomes import ask_outcome, result_of
@@ -28,7 +29,7 @@ Actions = Mapping[str, Action | tuple[Action, Any] | Step]
 
 # How a job asks for the end of another: for a second each time, at growing intervals.
 POLL_SECONDS = 1
-POLL_OPTIONS = Options(retry_policy({"max_backoff": 30}))
+POLL_OPTIONS = Options(retry_policy({"max_backoff": 30}), unretried=(JobFailed,))
 
 
 @dataclass(frozen=True)
@@ -118,6 +119,9 @@ class BaseJob(BaseEntity[V]):
         outcome = await beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
         if outcome["state"] == "running":
             raise NotYet
+        # As the step's error, a failure is stored only if the job handles it. Otherwise the next attempt asks again, and finds a resumed job.
+        if outcome["state"] == "failed":
+            raise JobFailed(outcome["reason"])
         return json.dumps(outcome).encode()
 
     async def _wait_for_job(self, name: str, ask: Action, model: Any) -> Any:

@@ -1,6 +1,8 @@
 """The options of a step, and the versions of its result."""
 
+import inspect
 import json
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -10,8 +12,12 @@ from pydantic_core import to_json
 
 from ._errors import reason_to_give_up
 from ._schema import PREFIX, Migrate
+from ._tasks import logger
 from ._times import Duration, Retries, retry_policy, seconds
 from ._wire import EXCUSED, FunkError
+
+# In seconds.
+MAX_DELAY = 365 * 86_400
 
 Retry = Callable[[Exception, int], bool | Duration]
 """Takes the exception of a try and its number. Returns False to stop, True for the usual backoff, or the delay until the next try."""
@@ -32,6 +38,8 @@ class Options:
     timeout: float | None = None
     retry: Retry | None = None
     migrate: Migrate | None = None
+    # The policy does not apply to these errors.
+    unretried: tuple[type[Exception], ...] = ()
 
     @staticmethod
     def parse(options: StepOptions) -> "Options":
@@ -47,17 +55,28 @@ class Options:
 
     def parameters_after(self, error: Exception, try_number: int) -> Mapping[str, str]:
         """The parameters of the request that reports this error. Without any, the proxy does not retry the step."""
-        if reason_to_give_up(error):
+        if reason_to_give_up(error) or isinstance(error, self.unretried):
             return {}
         if not self.retry:
             return self.policy
-        decision = self.retry(error, try_number)
-        if isinstance(decision, bool):
-            return {**self.policy, "retry": str(decision).lower()}
-        if not isinstance(decision, int | float | timedelta):
-            raise TypeError(f"`retry` must return False, True or a delay, not {decision!r}")
-        # A delay until a given time is negative once that time has passed.
-        return {**self.policy, "delay": seconds(max(float(seconds(decision)), 0))}
+        try:
+            return {**self.policy, **_parameters_of(self.retry(error, try_number))}
+        except Exception:
+            # The try must still count, or `attempts` would never run out.
+            logger.exception("the function `retry` of a step has failed, so the step gets its usual backoff")
+            return {**self.policy, "retry": "true"}
+
+
+def _parameters_of(decision: object) -> dict[str, str]:
+    if isinstance(decision, bool):
+        return {"retry": str(decision).lower()}
+    if inspect.iscoroutine(decision):
+        decision.close()
+    delay = decision.total_seconds() if isinstance(decision, timedelta) else decision
+    if not isinstance(delay, int | float) or (isinstance(delay, float) and math.isnan(delay)):
+        raise TypeError(f"`retry` must return False, True or a delay, not {decision!r}")
+    # A delay until a given time is negative once that time has passed.
+    return {"delay": seconds(min(max(0, delay), MAX_DELAY))}
 
 
 NO_OPTIONS = Options()

@@ -67,7 +67,7 @@ async def start_answer(chat: AsyncEntity, _: Ask) -> None:
 @router.post("/ask")
 async def ask(chat: str, idempotency_key: Annotated[str, Header()]) -> str | None:  # The route has no key.
     await chats.call(chat, Ask(), idempotency_key=idempotency_key)
-    return await chats.job_result(chat, "answer", str, timeout=60)
+    return await chats.job_result(chat, "answer", str, timeout=60)  # type: ignore[no-any-return]
 
 
 @chats.job("answer")

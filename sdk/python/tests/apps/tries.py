@@ -278,6 +278,19 @@ async def charge_and_ship(job: AsyncJob[int]) -> None:
     job.set_result(runs[job.key])
 
 
+@trials.job("parent")
+def parent(job: Job[int]) -> None:
+    job.update_once("start", lambda _: job.start_job("ship"))
+    job.set_result(len(job.wait_for_job("child", trials, job.key, "ship")))
+
+
+@trials.job("unstorable")
+def unstorable(job: Job[int]) -> None:
+    job.step("charge", lambda _: runs[job.key].append("charge"))
+    job.step("ship", lambda _: None if job.get() else object())
+    job.set_result(runs[job.key])
+
+
 @guarded.on_job_failed
 def keep(job: Job[int], _: str) -> None:
     job.keep_steps()
