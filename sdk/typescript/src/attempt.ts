@@ -1,9 +1,10 @@
 // One attempt of a job: its steps and waits, which may run at once, and how it ends (docs/building/steps.md).
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
+import type { Contest } from './contest.js';
 import { Due, WAIT } from './due.js';
 import { FunkError } from './error.js';
-import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict } from './failures.js';
+import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
 import { bodyOf, checkName, isValidName, never, operation, request, requireV2, run, type Reply, type Stored } from './protocol.js';
@@ -55,6 +56,14 @@ interface Call {
   update: Promise<void> | undefined;
   /** Whether the step has not asked the proxy yet. */
   isFirst: boolean;
+}
+
+/** What the wait of a race has besides. */
+interface RaceRequest {
+  body?: string;
+  /** Called if the race is pending. Its result says when to ask again at once. */
+  start?: () => () => boolean;
+  contest?: Contest;
 }
 
 /** The error that a step throws. */
@@ -225,11 +234,17 @@ export class Attempt {
   }
 
   /** Returns when a pending operation should ask again, or `cancel` has aborted. Ends the attempt if all are pending. */
-  async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean): Promise<void> {
+  async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean, contest?: Contest): Promise<void> {
     const { session } = this;
     // Asking would commit the handler's last changes, or half of a try's if the proxy has one transaction for all.
     const mustWait = () => session.own.isLocked && (this.setup.hasTries ? this.#hasReturned && !caller : this.#hasReturned || this.#actions > 0);
-    const canContinue = () => !!this.#failure || !!cancel?.aborted || ((this.#due.has(name) || !!isDecided?.()) && !mustWait());
+    const canContinue = () => {
+      if (this.#failure || cancel?.aborted) return true;
+      if (!mustWait()) return this.#due.has(name) || !!isDecided?.();
+      // The steps of a race must not wait for a request that it cannot send.
+      contest?.release();
+      return false;
+    };
     const ignoreCancel = cancel && whenAborted(cancel, () => this.#notify());
     this.#pending.set(name, canContinue);
     this.#notify();
@@ -335,10 +350,11 @@ export class Attempt {
       current.hasResult = true;
       const path = `/steps/${name}${this.#permits ? '?next=true' : ''}`;
       const finish = () => session.finishTry(current.transaction, path, stored, !this.#failure && !this.#hasReturned);
-      const reply = await this.#send(finish, cancel, update);
+      const send = () => this.#send(finish, cancel, update);
+      const reply = await (plan.contest?.report(send, ({ status }) => status !== CONFLICT) ?? send());
       if (reply.status === PERMITTED && this.#open === 1) this.#permits?.grant(String(bodyOf(reply)));
       if (reply.status !== CONFLICT) return { result };
-      throw new StepConflict(`the step "${name}" cannot store its changes: ${String(bodyOf(reply)).trim()}`);
+      throw new StepConflict(`the step "${name}" cannot store its changes, because what it has read is outdated; in steps that run in parallel or for long, change the entity with updateOnce()`);
     } catch (error) {
       current.hasResult = false;
       current.transaction.isClosed = true;
@@ -397,11 +413,12 @@ export class Attempt {
     // Only the proxy now knows which steps have results.
     this.#permits = undefined;
     const [parameters, body] = await this.orAbort(() => [
-      reasonToGiveUp(error) === undefined ? retryParameters(plan, error, failed.number) : '',
+      retryParameters(plan, error, failed.number),
       error === NOT_YET ? '' : storeError({ error, at }, setup.isStrict),
     ] as const);
     const path = `/steps/${plan.name}/error${parameters && `?${parameters}`}`;
-    const { status } = await this.#send(() => session.failTry(failed.transaction, path, body, parameters !== ''), cancel, failed.update);
+    const send = () => this.#send(() => session.failTry(failed.transaction, path, body, parameters !== ''), cancel, failed.update);
+    const { status } = await (plan.contest?.report(send, (reply) => reply.status !== PENDING) ?? send());
     if (status === PENDING) return 'retried';
     return setup.isStrict ? this.orAbort(() => ({ ...loadError(body, true, error), original: error })) : { error, at };
   }
@@ -418,8 +435,7 @@ export class Attempt {
     return failure.error;
   }
 
-  /** `start` is called if the wait is pending. Its result says when to ask again at once. */
-  async wait(resource: string, name: string, time: () => string | undefined, body?: string, start?: () => () => boolean): Promise<Reply> {
+  async wait(resource: string, name: string, time: () => string | undefined, { body, start, contest }: RaceRequest = {}): Promise<Reply> {
     const { session } = this;
     const caller = this.#caller();
     const cancel = caller?.cancelled;
@@ -429,7 +445,9 @@ export class Attempt {
       this.#due.forget(WAIT);
       reply ??= await this.#send(() => session.wait(this.#transactionOf(caller), path, body), cancel);
       for (let isDecided; reply.status === PENDING; ) {
-        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()));
+        contest?.release();
+        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()), contest);
+        contest?.hold();
         this.#due.forget(WAIT);
         reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);
       }
@@ -523,7 +541,8 @@ export class Attempt {
     // A job that has given up may be resumed, and must then run these steps again.
     const reports = reason === undefined || setup.hasTries ? steps.map((name) => operation('DELETE', `/steps/${name}/error`)) : [];
     // As bytes, because the cut may split a surrogate pair.
-    if (reason !== undefined) reports.push(operation('POST', '/fail', Buffer.from(reason.slice(0, MAX_REASON_CHARACTERS))));
+    const text = Buffer.from(reason?.slice(0, MAX_REASON_CHARACTERS) ?? '');
+    if (reason !== undefined) reports.push(operation('POST', setup.hasTries && error instanceof Unstorable ? '/fail?keep=true' : '/fail', text));
     if (reports.length === 0 || signal.aborted || session.isSuspended) return;
     await session.abort();
     // The rollback clears an error, which would fail the next operation.

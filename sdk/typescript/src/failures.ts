@@ -6,6 +6,9 @@ export class GiveUp extends Error {
   override readonly name = 'GiveUp';
 }
 
+/** A result cannot be stored. The program has not chosen to give up, so the job is kept. */
+export class Unstorable extends GiveUp {}
+
 /** The awaited job has failed for good, or was aborted. The message is the reason. */
 export class JobFailed extends Error {
   /** The name of the error's class. */

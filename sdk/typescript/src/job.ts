@@ -2,9 +2,10 @@
 import { NOT_YET, type Attempt } from './attempt.js';
 import { askOutcome, resultOf, type Outcome } from './calls.js';
 import { json, type Codec } from './codecs.js';
+import { Contest } from './contest.js';
 import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
-import { excuse } from './failures.js';
+import { excuse, JobFailed } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
@@ -199,12 +200,12 @@ export class Job<T = unknown> extends Entity<T> {
       return [step, planOf(step, action, options, codec)];
     }));
     const sources = [...signals.map((signal) => ({ signal })), ...events.map((event) => ({ event })), ...Object.keys(steps).map((step) => ({ step }))];
-    const lost = new AbortController();
+    const contest = new Contest();
     const started = new Map<string, Promise<V>>();
     let hasEnded = false;
     function run(step: string): Promise<V> {
       const plan = plans.get(step) ?? attempt.abort(excuse(new TypeError(`the step "${step}" has won the race "${name}", which no longer has it`)));
-      const ended = started.get(step) ?? attempt.step({ ...plan, lost: lost.signal }).finally(() => (hasEnded = true));
+      const ended = started.get(step) ?? attempt.step({ ...plan, contest, lost: contest.signalOf(step) }).finally(() => (hasEnded = true));
       started.set(step, ended);
       return ended;
     }
@@ -215,15 +216,16 @@ export class Job<T = unknown> extends Entity<T> {
     return attempt.track(async () => {
       attempt.requireWorkflows();
       const { signal } = attempt;
-      const ignoreSignal = whenAborted(signal, () => lost.abort(signal.reason));
+      const ignoreSignal = whenAborted(signal, () => contest.end(undefined, signal.reason));
       try {
-        const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), JSON.stringify(sources), start);
+        const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), { body: JSON.stringify(sources), start, contest });
         if (reply.status !== 200) return undefined;
         const winner = json.decode<Body & { type: string; name: string }>(bodyOf(reply));
+        contest.end(winner.type === 'step' ? winner.name : undefined);
         return { name: winner.name, value: await (winner.type === 'step' ? run(winner.name) : attempt.decode(bodyOf(winner), codec)) };
       } finally {
         ignoreSignal();
-        lost.abort(new DOMException('the race is over', 'AbortError'));
+        contest.end();
       }
     });
   }
@@ -247,9 +249,12 @@ export class Job<T = unknown> extends Entity<T> {
     const ask = async (): Promise<Outcome> => {
       const outcome = await askOutcome(this.#session, kind.name, (kind as Partial<Kind>).definition?.checkKey(key) ?? keyText(key), job, POLL_SECONDS);
       if (outcome.state === 'running') throw NOT_YET;
+      // As the step's error, a failure is stored only if the job handles it. Otherwise the next attempt asks again, and finds a resumed job.
+      if (outcome.state === 'failed') throw new JobFailed(outcome.reason);
       return outcome;
     };
-    const stored = resultOf(await this.step(name, ask, POLL_POLICY));
+    const plan = { ...planOf(name, ask, POLL_POLICY), isFinal: (error: unknown) => error instanceof JobFailed };
+    const stored = resultOf(await (this.#attempt.replayed(name, plan) ?? this.#attempt.track(() => this.#attempt.step(plan))));
     return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }
 

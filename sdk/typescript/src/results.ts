@@ -1,7 +1,7 @@
 // The stored form of the results of steps, which has the version of the code that has written it (rule W16).
 import { json, type Codec } from './codecs.js';
 import { FunkError } from './error.js';
-import { GiveUp } from './failures.js';
+import { Unstorable } from './failures.js';
 import type { Stored } from './protocol.js';
 import { checked } from './readback.js';
 import { splitVersion, withVersion } from './versions.js';
@@ -20,7 +20,7 @@ export interface Reading<R> {
   migrate?: ((version: number, old: never) => R) | undefined;
 }
 
-/** A retry would only repeat the action, so a result that cannot be stored throws `GiveUp`. The result of a job has no `version`. */
+/** A retry would only repeat the action, so a result that cannot be stored ends the job. The result of a job has no `version`. */
 export function encodeResult<R>(name: string, result: R, codec: Codec<R>, version?: number): Stored {
   try {
     const encoded = checked(codec).encode(result);
@@ -29,7 +29,7 @@ export function encodeResult<R>(name: string, result: R, codec: Codec<R>, versio
     if (Buffer.byteLength(stored) <= MAX_RESULT_BYTES) return stored;
     throw new RangeError(`it has ${Buffer.byteLength(stored)} bytes; at most ${MAX_RESULT_BYTES} are allowed`);
   } catch (error) {
-    throw new GiveUp(`the result of "${name}" cannot be stored: ${error instanceof Error ? error.message : String(error)}`);
+    throw new Unstorable(`the result of "${name}" cannot be stored: ${error instanceof Error ? error.message : String(error)}`);
   }
 }
 

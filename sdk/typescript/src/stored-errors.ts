@@ -116,8 +116,8 @@ function matchByName(): void {
 }
 
 const keyOf = (name: string) => (name.startsWith(SYMBOL) ? Symbol.for(name.slice(SYMBOL.length)) : name);
-const notStored = (what: string) =>
-  new TypeError(`${what} of a step's error is not stored, so a replay cannot read it; classify the error inside the step, and return a result or throw your own error`);
+const notStored = (what: string, hint = '') =>
+  new TypeError(`${what} of a step's error is not stored, so a replay cannot read it; classify the error inside the step, and return a result or throw your own error${hint}`);
 
 /** For each loaded error of a kind that is not strict: the properties that it has lost, and for which there has been no warning. */
 const watched = new WeakMap<object, Set<string | symbol>>();
@@ -142,7 +142,7 @@ function forbid(copy: object, names: string[]): void {
       get() {
         const inherited = Object.getPrototypeOf(copy) as object;
         if (key in inherited) return Reflect.get(inherited, key, copy);
-        throw notStored(`the property ${String(key)}`);
+        throw notStored(`the property ${String(key)}`, '. The methods and getters of a class work once instanceof has matched it');
       },
       set: (value: unknown) => void Object.defineProperty(copy, key, { value, configurable: true, enumerable: true, writable: true }),
     });

@@ -1,14 +1,17 @@
 // One try of a step: its action, its transaction, and its cancellation (rule W13).
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { setMaxListeners } from 'node:events';
+import type { Contest } from './contest.js';
 import { PlatformError } from './error.js';
-import { StepTimeout } from './failures.js';
+import { reasonToGiveUp, StepTimeout } from './failures.js';
 import type { Reading } from './results.js';
 import type { Session } from './session.js';
 import { Transaction } from './transaction.js';
 
 /** A longer delay would overflow, and fire at once. */
 const MAX_TIMEOUT_MS = 2 ** 31 - 1;
+/** A year. The delay may come from a server's `Retry-After`. */
+const MAX_DELAY_SECONDS = 365 * 86_400;
 
 type Promised<R> = R | Promise<R>;
 
@@ -24,6 +27,10 @@ export interface StepPlan<R> extends Reading<R> {
   isUpdate?: boolean;
   /** Aborts when the step has lost its race. Its changes and its outcome are then dropped. */
   lost?: AbortSignal;
+  /** Its race, if it has one. */
+  contest?: Contest;
+  /** Whether its policy does not apply to an error. */
+  isFinal?: (error: unknown) => boolean;
 }
 
 const inside = new AsyncLocalStorage<Try>();
@@ -109,11 +116,24 @@ export class Try {
   }
 }
 
+function parameterOf(decision: unknown): string {
+  if (typeof decision === 'boolean') return `retry=${decision}`;
+  if (typeof decision === 'number' && !Number.isNaN(decision)) return `delay=${Math.min(Math.max(decision, 0), MAX_DELAY_SECONDS).toFixed(3)}`;
+  // Its rejection would end the process.
+  if (decision instanceof Promise) decision.catch(() => {});
+  throw new TypeError(`it must return false, true or seconds, not ${String(decision)}`);
+}
+
 /** The parameters with which the error of a try is reported. Without any, the step is not retried by itself. */
-export function retryParameters({ name, policy, retry }: Pick<StepPlan<unknown>, 'name' | 'policy' | 'retry'>, error: unknown, tryNumber: number): string {
+export function retryParameters<R>({ name, policy, retry, isFinal }: StepPlan<R>, error: unknown, tryNumber: number): string {
+  if (reasonToGiveUp(error) !== undefined || isFinal?.(error)) return '';
   if (!retry) return policy ?? '';
-  const answer = retry(error, tryNumber);
-  if (typeof answer !== 'boolean' && !Number.isFinite(answer)) throw new TypeError(`retry() of the step "${name}" must return false, true or seconds, not ${String(answer)}`);
-  const parameter = typeof answer === 'boolean' ? `retry=${answer}` : `delay=${Math.max(answer, 0).toFixed(3)}`;
+  let parameter = 'retry=true';
+  try {
+    parameter = parameterOf(retry(error, tryNumber));
+  } catch (mistake) {
+    // The try must still count, or `attempts` would never run out.
+    console.error(`retry() of the step "${name}" has failed, so the step gets its usual backoff:`, mistake);
+  }
   return policy ? `${policy}&${parameter}` : parameter;
 }

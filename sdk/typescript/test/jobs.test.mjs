@@ -63,6 +63,15 @@ test('the steps of a race have their own retries', async () => {
   assert.deepEqual(await create('trial').run('race'), { name: 'eager', value: 3 });
 });
 
+test('of steps that end at once, only the winner commits', async () => {
+  const trial = create('trial');
+  assert.deepEqual([await trial.run('tie')], await trial.notes());
+});
+
+test('a faulty retry function does not disable attempts', async () => {
+  assert.deepEqual(await create('trial').run('faulty-retry'), [2, 2, 2, 2]);
+});
+
 test('a retry and a signal arrive while another step runs', async () => {
   const trial = create('trial');
   await trial.start('beside', { attempts: 1 });
@@ -100,6 +109,19 @@ for (const [kind, job, failures] of [['trial', 'ship', 1], ['guarded', 'ship', 1
     assert.equal(new Set(runs.map(([, , id]) => id)).size, 2);
   });
 }
+
+test('a job whose result cannot be stored is kept', async () => {
+  const trial = create('trial');
+  assert.match((await trial.run('unstorable')).failed, /cannot be stored/);
+  assert.deepEqual([await trial.transact(['resumeJob', 'unstorable']), await trial.result('unstorable')], [[true], 'fixed']);
+});
+
+test('a job that has failed with its child finds that resumed', async () => {
+  const trial = create('trial');
+  await trial.run('ship');
+  assert.match((await trial.run('parent')).failed, /busy/);
+  assert.deepEqual([await trial.transact(['resumeJob', 'ship'], ['resumeJob', 'parent']), await trial.result('parent')], [[true, true], 4]);
+});
 
 test('a job that gives up is not kept without a handler', async () => {
   const trial = create('trial');

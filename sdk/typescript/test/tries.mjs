@@ -110,6 +110,21 @@ trials.job('race', async (job) => {
   job.setResult(await job.race('race', { steps }));
 });
 
+trials.job('tie', async (job) => {
+  const steps = Object.fromEntries(['a', 'b', 'c'].map((name) => [name, () => note(job, name)]));
+  job.setResult((await job.race('race', { steps })).name);
+});
+
+trials.job('faulty-retry', async (job) => {
+  const mistakes = [(error) => error.response.status, () => NaN, () => {}, () => fail(new Error('async'))];
+  const run = (retry, index) => job.step(`step-${index}`, () => fail(new Busy(job.tryNumber)), { retry, attempts: 2, backoff: 0.001 });
+  job.setResult(await Promise.all(mistakes.map((retry, index) => run(retry, index).catch(({ details }) => details))));
+});
+
+trials.job('unstorable', async (job) => job.setResult(await job.step('date', () => (runsOf(job).push('run') === 1 ? new Date() : 'fixed'))));
+
+trials.job('parent', async (job) => job.setResult((await job.waitForJob('child', trials, job.key, 'ship')).length));
+
 // The attempt cannot end, so only the proxy can say that a retry is due or that a signal has come.
 trials.job('beside', async (job) => {
   const events = new EventEmitter();
