@@ -21,6 +21,8 @@ TOOLS_OF_TESTS = ("ip", "nft", "chromium", "node", "postgresql", "pgbouncer")
 PYTHON_SDK = ("sdk/python", ".ci/checks/sdks")
 TYPESCRIPT_SDK = ("sdk/typescript", ".ci/checks/sdks")
 PROGRAMS = ".ci/checks/programs"
+JOB_MODEL = ".ci/checks/jobs"
+RUST_INTERPRETER = "cluster/examples/generated_jobs"
 MANUAL = ("docs", "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 EXAMPLES_BEHIND_THE_PROXY = ("examples/javascript/carts.mjs", "examples/python/counters.py", "examples/python/rooms.py")
 
@@ -164,6 +166,25 @@ GATE = [
         "the scenarios of jobs in Rust",
         '.ci/tool programs.workflows "$examples/workflows"',
         load=Load.CLOCK, after=("build",), uses=("funk-cluster",), paths=("cluster/examples/workflows.rs", PROGRAMS), job="drills",
+    ),
+    gate(
+        "python-model",
+        "pinned and generated jobs in Python follow the model, through an outage and a deployment",
+        '.ci/tool jobs python "$funk" --count 10',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, JOB_MODEL), job="python",
+    ),
+    gate(
+        "typescript-model",
+        "the same in TypeScript",
+        '.ci/tool jobs typescript "$funk" --count 10',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL), tools=("node",), job="typescript",
+    ),
+    gate(
+        "rust-model",
+        "the same in Rust, in the simulator: through faults and a rollout, and through planned moves",
+        """.ci/tool jobs rust "$examples/generated_jobs" --count 30
+        .ci/tool jobs rust "$examples/generated_jobs" --count 5 --moves""",
+        load=Load.PROCESSOR, after=("build",), uses=("funk-cluster",), paths=(RUST_INTERPRETER, JOB_MODEL), job="seeds",
     ),
 
     gate("format", "rustfmt", "cargo fmt --all --check", load=Load.PROCESSOR, scans=("*.rs", "*rustfmt.toml"), job="lints"),
@@ -362,6 +383,45 @@ FULL = [
         paths=(*PYTHON_SDK, *TYPESCRIPT_SDK, PROGRAMS, "cluster/examples/workflows.rs"),
     ),
     full(
+        "simulated-jobs",
+        "5,000 generated jobs in Rust follow the model through faults and rollouts, and 500 through planned moves",
+        """export FUNK_FIRST_SEED=$seed
+        .ci/tool jobs rust "$examples/generated_jobs" --count 5000
+        .ci/tool jobs rust "$examples/generated_jobs" --count 500 --moves""",
+        load=Load.PROCESSOR, after=("build",), uses=("funk-cluster",), paths=(RUST_INTERPRETER, JOB_MODEL),
+    ),
+    full(
+        "generated-jobs",
+        "500 generated jobs with each SDK follow the model through kills and rolling restarts",
+        """export FUNK_FIRST_SEED=$seed
+        .ci/tool jobs python "$funk" --count 500 --chaos
+        .ci/tool jobs typescript "$funk" --count 500 --chaos""",
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, *TYPESCRIPT_SDK, JOB_MODEL), tools=("node",),
+    ),
+    full(
+        "upgraded-jobs",
+        "generated jobs that the last release has begun follow the model after an upgrade, with its SDKs and with today's",
+        """export FUNK_FIRST_SEED=$seed
+        for language in python typescript; do
+            .ci/tool jobs $language "$funk" --count 100 --upgrade-from "$released"
+            .ci/tool jobs $language "$funk" --count 100 --upgrade-from "$released" --released-sdk
+        done""",
+        load=Load.CLOCK, after=("program", "released"), uses=PROGRAM, paths=(*PYTHON_SDK, *TYPESCRIPT_SDK, JOB_MODEL), tools=("node",),
+    ),
+    full(
+        "resumed-jobs",
+        "10,000 failed jobs are resumed while nodes and the command are killed; each charges once and ships once",
+        '.ci/tool jobs.resuming "$optimised"',
+        load=Load.CLOCK, after=("optimised",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL), tools=("node",),
+    ),
+    full(
+        "job-faults",
+        "the model of jobs catches a deliberate fault of each of its six promises",
+        """.ci/tool mutants --build-program
+        .ci/tool jobs.faults "$CARGO_TARGET_DIR/mutants/debug/funk" """,
+        load=Load.IDLE, uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL, ".ci/rustc-with-mutants"), tools=("node",),
+    ),
+    full(
         "sdks",
         "the last release's SDKs behind today's proxy, and its programs on today's SDKs",
         '.ci/tool sdks.released "$funk" proxy sdks',
@@ -391,7 +451,7 @@ FULL = [
     ),
     full(
         "protocol-upgrade",
-        "the upgrade of nodes and proxies from 0.1.2, the last release with an older protocol; only that shows the change of version",
+        "the upgrade of nodes and proxies from 0.1.2, whose file of entities has the older format",
         f"""FUNK_RELEASED_PROGRAM=$(.ci/tool released_program 41845201)
         export FUNK_RELEASED_PROGRAM FUNK_RELEASED_VERSION=6
         {UPGRADE_TESTS}""",

@@ -1,4 +1,4 @@
-"""The model of steps and their tries: the rules W1, W6, W7, W10, W13, W16 to W18.
+"""The model of steps and their tries: the rules W1, W6, W7, W10, W13, W14 and W16 to W18.
 
 An attempt that has been replaced may log its events late. So a fact binds only the operations that were called after it was seen.
 """
@@ -17,6 +17,8 @@ class Steps:
     def __init__(self, scenario: Json, history: History) -> None:
         self.kind, self.has_limit, self.history = KINDS[scenario["kind"]], "attempts" in scenario, history
         self.calls = [call for attempt in history.attempts.values() for call in attempt.calls]
+        orders = (event for event in history.committed if event["type"] == "order")
+        self.resumes = [order["at"] for order in orders if ("resume", True) in zip(order["do"], order["replies"], strict=True)]
         # By scope and name.
         self.tries = defaultdict[tuple[str | None, str], list[Try]](list)
         for each in history.tries.values():
@@ -88,24 +90,37 @@ class Steps:
                 # An error that ends an attempt is deleted.
                 if any(call.at < at < seen_at and use == _use(call) for at, use in raised):
                     continue
+                if self._may_be_open(call, seen_at):
+                    continue
                 require(not later.tries, "replay", f"{call.name} has run again after the job had handled its error {call.outcome['error']}")
                 for field in ("error", "is_original") if self.kind.is_strict else ("error",):
                     is_same = not later.outcome or later.outcome.get(field) == call.outcome[field]
                     require(is_same, "replay", f"the events {call.outcome['at']} and {seen_at} differ in `{field}`")
 
+    def _may_be_open(self, call: Call, before: int) -> bool:
+        """W14: whether the job was resumed while the call's error was of a last try, and no new step had followed it."""
+        assert call.outcome
+        resumed_at = next((at for at in self.resumes if call.at < at < before), None)
+        if resumed_at is None or not any("attempts" in step for step in call.steps):
+            return False
+        own = [other for other in self.calls if other.attempt.scope == call.attempt.scope]
+        earlier = {other.name for other in own if other.at < call.outcome["at"]}
+        return not any(other.name not in earlier and each.step["op"] == "step" and each.at < resumed_at for other in own for each in other.tries)
+
     def check_resumed_errors(self) -> None:
-        """W14: resuming deletes the error that has ended the job."""
+        """W14: resuming deletes the error that has ended the job, and those of other last tries after which the job has done nothing."""
         # Otherwise an abort or a crash may have ended the job, before its last attempt could report its error.
         if self.kind.handles_failures or self.has_limit:
             return
-        for order in self.history.committed:
-            if ("resume", True) not in zip(order.get("do", ()), order.get("replies", ()), strict=True):
-                continue
-            raised = [event for event in self.history.of_type("raise") if event["at"] < order["at"] and event["name"]]
-            final = self.history.call_at[raised[-1]["at"]].outcome if raised else None
-            if final and final["error"] in self.history.tries:
-                is_replayed = any(call.at > order["at"] and call.outcome and call.outcome.get("error") == final["error"] for call in self.calls)
-                require(not is_replayed, "replay", f"the error {final['error']} has ended the job, and was replayed after it was resumed")
+        for resumed_at in self.resumes:
+            before = self.history.events[:resumed_at]
+            raised = [self.history.call_at[event["at"]].outcome for event in before if event["type"] == "raise" and event["name"]]
+            acted_at = max((event["at"] for event in before if event["type"] in ("call", "commit", "write")), default=0)
+            last_tries = (each for each in self.history.tries.values() if acted_at < each.at < resumed_at and "attempts" in each.step)
+            open_errors = {each.token for each in last_tries} | {outcome["error"] for outcome in raised[-1:] if outcome}
+            for call in self.calls:
+                error = call.outcome.get("error") if call.outcome and call.at > resumed_at else None
+                require(error not in open_errors & self.history.tries.keys(), "replay", f"the open error {error} was replayed after the job was resumed")
 
     def check_ids(self) -> None:
         owners = dict[str, tuple[str | None, str]]()
@@ -179,7 +194,7 @@ class Steps:
                 require(numbers[each] <= rounds * _limit(each.step), "tries", f"{each} exceeds its policy")
 
     def _resumes_before(self, each: Try) -> int:
-        return sum("resume" in event.get("do", ()) and event["at"] < each.at for event in self.history.committed)
+        return sum(at < each.at for at in self.resumes)
 
 
 def _limit(step: Json) -> int:

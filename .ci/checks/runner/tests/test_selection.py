@@ -17,10 +17,10 @@ EVERYTHING = "everything"
 
 RUST = "links format runner clippy tests drills simulations"
 SEEDS = "pinned-seeds fixed-seeds entity-seeds"
-PYTHON = "python-tests python-workflows python-quickstart"
-TYPESCRIPT = "typescript-tests typescript-workflows typescript-quickstart"
+PYTHON = "python-tests python-workflows python-quickstart python-model"
+TYPESCRIPT = "typescript-tests typescript-workflows typescript-quickstart typescript-model"
 PROGRAM = f"{RUST} {PYTHON} {TYPESCRIPT} site"
-APP = f"{PROGRAM} rust-workflows tutorial-seeds"
+APP = f"{PROGRAM} rust-workflows rust-model tutorial-seeds"
 
 # A changed file of each top-level folder, and the checks that run.
 EXPECTED = {
@@ -28,6 +28,7 @@ EXPECTED = {
     ".ci/checks/table.py": EVERYTHING,
     ".ci/checks/cluster.py": EVERYTHING,
     ".ci/checks/load/rows.py": "links runner python-lints",
+    ".ci/checks/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model",
     ".ci/mutants.txt": "links runner mutant-table",
     ".github/workflows/ci.yml": "links runner",
     "Cargo.lock": EVERYTHING,
@@ -39,6 +40,7 @@ EXPECTED = {
     "cli/tests/program/main.rs": RUST,
     "cluster/src/lib.rs": APP,
     "cluster/examples/workflows.rs": f"{RUST} rust-workflows tutorial-seeds",
+    "cluster/examples/generated_jobs/main.rs": f"{RUST} rust-model tutorial-seeds",
     "config/src/lib.rs": APP,
     "config/rustfmt.toml": "links format clippy tests drills simulations " + APP.removeprefix(RUST),
     "core/src/lib.rs": f"{APP} {SEEDS}",
