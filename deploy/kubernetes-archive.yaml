@@ -5,7 +5,7 @@
 #   kubectl create secret generic shop-bucket --from-env-file=bucket.env    # AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION
 #   kubectl apply -f deploy/kubernetes-archive.yaml
 #
-# The nodes report the condition `feed-lag` if no archiver keeps up. These pods also have all that a restore needs:
+# The nodes report the condition `feed-lag` if an archiver has run, and none keeps up. These pods also have all that a restore needs:
 #
 #   kubectl exec deploy/shop-archive -- funk state restore --archive s3://BUCKET/shop --at '10 minutes ago' --dry-run \
 #     --connect shop-nodes:7401 --tls /certificates --client archive

@@ -33,13 +33,23 @@ fn in_credentials(line: &str) -> String {
 }
 
 fn in_query(line: &str) -> String {
-    let Some((before, value)) = line.split_once("password=") else {
+    let mut parts = line
+        .match_indices('=')
+        .map(|(at, _)| (&line[..at], &line[at + 1..]));
+    let Some((before, value)) = parts.find(|(before, _)| may_name_password(before)) else {
         return line.to_owned();
     };
     // A message may continue after the closing quote of the URL.
     let end = value.find('&').or_else(|| value.rfind(['"', '\'']));
     let after = in_query(&value[end.unwrap_or(value.len())..]);
-    format!("{before}password={HIDDEN}{after}")
+    format!("{before}={HIDDEN}{after}")
+}
+
+/// Whether a text ends with the name of such a parameter. Any name with an escape may be one.
+fn may_name_password(text: &str) -> bool {
+    let name = text.rsplit_once(['?', '&']).map(|(_, name)| name);
+    text.ends_with("password")
+        || name.is_some_and(|name| name.contains('%') && !name.contains([' ', '=']))
 }
 
 #[cfg(test)]
@@ -61,6 +71,10 @@ mod tests {
             (
                 "\"pg://db?password=se cret\" (file)",
                 "\"pg://db?password=***\" (file)",
+            ),
+            (
+                "pg://db?a=%41&pass%77ord=secret",
+                "pg://db?a=%41&pass%77ord=***",
             ),
             ("x: 'ann:secret@db'", "x: 'ann:***@db'"),
             ("pg:/ann:secret@db", "pg:***@db"),

@@ -39,7 +39,7 @@ pub(super) async fn mention_other_owner(archive: &Archive, entities: &EntityClie
     let belongs = tokio::time::timeout(NOTE_TIMEOUT, archive.belongs_to(entities));
     if let Ok(Ok(false)) = belongs.await {
         errln!(
-            "this cluster is a copy, so its archivers need their own URL. If it replaces a lost cluster, run `funk state archive URL --take-over`"
+            "this archive belongs to another cluster, so the archivers of this one need their own URL. If it replaces a lost cluster, run `funk state archive URL --take-over`"
         );
     }
 }

@@ -23,14 +23,22 @@ use crate::state::temporary::Temporary;
 const NEW_ENTITIES: &str =
     "confirm that they are deleted with --replace, or keep them with --keep-new";
 
+/// Spreadsheets begin a file with it.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// One key on each line. Empty lines are skipped.
 fn read_keys(mut input: impl BufRead) -> io::Result<BTreeSet<Bytes>> {
     let mut keys = BTreeSet::new();
     for number in 1_u64.. {
         let mut line = Vec::new();
-        let mut limited = input.by_ref().take(MAX_KEY_BYTES as u64 + 2);
+        let mut limited = input
+            .by_ref()
+            .take((BYTE_ORDER_MARK.len() + MAX_KEY_BYTES + 2) as u64);
         if limited.read_until(b'\n', &mut line)? == 0 {
             break;
+        }
+        if number == 1 && line.starts_with(BYTE_ORDER_MARK) {
+            line.drain(..BYTE_ORDER_MARK.len());
         }
         line.pop_if(|byte| *byte == b'\n');
         line.pop_if(|byte| *byte == b'\r');
@@ -286,7 +294,7 @@ mod tests {
 
     #[test]
     fn a_list_has_one_key_on_each_line() {
-        let keys = read_keys(&b"b c\r\n\na\xff\nb c"[..]).unwrap();
+        let keys = read_keys(&b"\xef\xbb\xbfb c\r\n\na\xff\nb c"[..]).unwrap();
         assert_eq!(Vec::from_iter(keys), [&b"a\xff"[..], b"b c"]);
         assert!(read_keys(&b"\n"[..]).is_err());
         assert!(read_keys(BufReader::new(io::repeat(b'k'))).is_err());

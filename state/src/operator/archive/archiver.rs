@@ -1,7 +1,6 @@
 //! Copies the feed into segments: rules A1, A2, A4, A6 and A8.
 
 use std::convert::Infallible;
-use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -18,12 +17,12 @@ use super::owner::ADVICE;
 use super::{Archive, ArchiveError, Result, intact};
 use crate::api::client::EntityClient;
 use crate::internal::feed::{self, Records};
+use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::ErrorKind;
 use crate::types::feed::check_reader_name;
 use crate::types::feed::{FeedError, Gap};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::{later, lock};
 
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
 /// An archiver that stands by takes over when no segment has appeared for so long.
@@ -171,7 +170,6 @@ pub(super) struct Archiver<'a> {
     pub(super) flush: Notify,
     /// The newest chain that is known to have a base.
     pub(super) based_chain: AtomicU64,
-    pub(super) clock_stepped_at: Mutex<Option<Time>>,
 }
 
 impl Archive {
@@ -206,7 +204,6 @@ impl Archive {
             tip: watch::Sender::new(None),
             flush: Notify::new(),
             based_chain: AtomicU64::new(0),
-            clock_stepped_at: Mutex::new(None),
         };
         let report_waits = async {
             while let Some(reason) = waits.recv().await {
@@ -376,7 +373,6 @@ impl Archiver<'_> {
             }
             let archived_ms = newest.map_or(0, |header| header.time_ms);
             if let Some(step) = step.or(Step::back(archived_ms, time_ms)) {
-                *lock(&self.clock_stepped_at) = Some(self.environment.now());
                 feed::report_clock_step(self.client, step.from_ms, step.to_ms).await?;
             }
             let draft = Draft {

@@ -12,18 +12,18 @@ use super::merge::position;
 use super::objects::sealed;
 use super::{ArchiveError, Event, Result, intact};
 use crate::internal::feed::{self, Point};
+use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::types::feed::{FeedError, Gap};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::{later, lock};
 
 const DEFAULT_BASE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Fewer changes than this are quick to replay, however small the base is.
 const MIN_REPLAY_BYTES: u64 = 1 << 30;
 /// How often the bases are listed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// How long nothing is pruned after a step of the clock. The operator can correct a wrong clock meanwhile.
-const PRUNING_PAUSE: Duration = Duration::from_secs(3_600);
+/// How much a segment adds to the age of a base. That is a tenth more than their interval, so that short outages delay no pruning.
+const COUNTED_SEGMENT_MS: u64 = 2_200;
 
 impl Archiver<'_> {
     pub(super) async fn maintain(&self) -> Infallible {
@@ -160,22 +160,14 @@ impl Archiver<'_> {
 
     /// `pruned` is the number below which this archiver has deleted everything.
     async fn prune(&self, tip: &Tip, keep: Duration, pruned: &mut u64) -> Result<()> {
-        let has_stepped = lock(&self.clock_stepped_at)
-            .is_some_and(|at| self.environment.now().since(at) < PRUNING_PAUSE);
-        if has_stepped && !mutated(Mutant::PrunesAfterClockStep) {
-            return Ok(());
-        }
         let now_ms = (self.environment.wall_nanos() / 1_000_000).min(tip.header.time_ms);
-        let is_old =
-            |base: &Base| later(base.time_ms, keep) <= now_ms || mutated(Mutant::PrunesNeededBase);
-        // A base from when the clock was ahead must not stop the pruning until that time.
-        let is_expendable = |base: &Base| {
-            is_old(base)
-                || base.time_ms > tip.header.time_ms
-                || mutated(Mutant::PrunesByBackdatedBase)
+        let is_old = |base: &Base| {
+            let segments = tip.number.saturating_sub(base.last);
+            let is_confirmed = segments.saturating_mul(COUNTED_SEGMENT_MS) >= later(0, keep)
+                || mutated(Mutant::PrunesAfterClockStep);
+            later(base.time_ms, keep) <= now_ms && is_confirmed || mutated(Mutant::PrunesNeededBase)
         };
-        let bases = self.archive.bases().await?.into_iter();
-        let kept = bases.take_while(is_expendable).filter(is_old).last();
+        let kept = self.archive.bases().await?.into_iter().rfind(is_old);
         let Some(Base { first, time_ms, .. }) = kept.filter(|base| base.first > *pruned) else {
             return Ok(());
         };

@@ -86,6 +86,16 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Root may take an archive over, and must not lock the folder's owner out. For any other user this changes nothing.
+#[cfg_attr(not(unix), allow(unused_variables))]
+fn inherit_owner(file: &File, path: &Path) {
+    #[cfg(unix)]
+    if let Some(Ok(parent)) = path.parent().map(fs::metadata) {
+        use std::os::unix::fs::{MetadataExt, fchown};
+        _ = fchown(file, Some(parent.uid()).filter(|uid| *uid != 0), None);
+    }
+}
+
 fn create_parents(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|parent| !parent.exists()) else {
         return Ok(());
@@ -95,6 +105,9 @@ fn create_parents(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.recursive(true).create(parent)?;
+    if let Ok(folder) = File::open(parent) {
+        inherit_owner(&folder, parent);
+    }
     sync_parent(parent)
 }
 
@@ -122,6 +135,7 @@ impl Bucket for Folder {
             #[cfg(unix)]
             std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
             let mut file = options.write(true).create_new(true).open(&partial)?;
+            inherit_owner(&file, &path);
             let written = file.write_all(&content).and_then(|()| file.sync_all());
             // A rename would replace an existing file.
             let linked = written.and_then(|()| fs::hard_link(&partial, &path));

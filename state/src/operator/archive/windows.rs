@@ -211,9 +211,12 @@ impl Archive {
                 }
             };
             let (number, until_ms) = (header.chain, header.time_ms);
-            chains.end.get_or_insert((until_ms, number));
             let is_own = |base: &mut Base| base.chain == number && base.last <= last;
             let own = Vec::from_iter(bases.extract_if(.., is_own));
+            // A takeover leaves a chain of one empty segment, which must not hide the last archived state.
+            if last > number || header.chain_bytes > 0 || !own.is_empty() {
+                chains.end.get_or_insert((until_ms, number));
+            }
             let from_ms = own.iter().map(|base| base.time_ms).min();
             chains.all.extend(from_ms.map(|from_ms| Chain {
                 window: Window {

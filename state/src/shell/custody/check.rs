@@ -22,7 +22,7 @@ use crate::wire::Mark;
 
 pub(super) const ROLLED_BACK: &str = "the store has lost acknowledged changes: it has gone back in time, and is now served as it is; \
                                       unless you have restored it, use synchronous replication";
-const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; to start without state, run `funk state use-store`";
+const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; only if there is nothing to restore, run `funk state use-store`";
 /// How long a new owner tries to learn whether an obstacle still exists, before it takes its shards.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Checks around claims come more often than the lease needs.

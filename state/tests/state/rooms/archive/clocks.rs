@@ -107,8 +107,16 @@ fn a5_wrong_clocks_make_no_base_look_old() {
         world.set_clocks(now_ms()).await;
         // The next archiver knows nothing of these steps.
         archiver.abort();
-        bucket.spawn(&world, options);
+        let archiver = bucket.spawn(&world, options.clone());
         sleep(5_000).await;
+        archive.find_in(1, Some(first_ms)).await.unwrap();
+
+        // No archiver sees this step.
+        archiver.abort();
+        set_clock(&Environment::current(), now_ms() + 24 * HOUR_MS);
+        world.set_clocks(now_ms()).await;
+        bucket.spawn(&world, options);
+        sleep(10_000).await;
         archive.find_in(1, Some(first_ms)).await.unwrap();
     });
 }

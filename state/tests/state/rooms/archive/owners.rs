@@ -66,6 +66,8 @@ fn a6_a_copy_gets_the_archive_only_by_taking_it_over() {
         for archiver in former {
             assert_refused(archiver).await;
         }
+        let latest = archive.find(None).await.unwrap();
+        assert_eq!(latest.cluster_id(), world.nodes[&1].cluster.cluster_id());
         bucket.start(&copy).await;
         assert_eq!(bucket.value("a", time_ms).await.unwrap(), 1);
         for (time_ms, owner) in [(Some(time_ms), &world), (None, &copy)] {
