@@ -181,6 +181,8 @@ funk::declare_mutants! {
     ResumedJobGetsNewSeed = "resumed-job-gets-new-seed",
     /// A resumed job gets the error that has ended it again (rule W14).
     FinalErrorStays = "final-error-stays",
+    /// A resumed job tries a step again although it has gone on after its error (rule W14).
+    HandledErrorForgotten = "handled-error-forgotten",
     /// Nobody learns that a job has left signals unread (rule W15).
     UnreadSignalUnreported = "unread-signal-unreported",
     /// A job ends although an event has come with `ensure_job` after its last wait (rule W15).
@@ -229,10 +231,8 @@ funk::declare_mutants! {
     ArchiveHidesGap = "archive-hides-gap",
     /// Pruning keeps only the newest base (rule A5).
     PrunesNeededBase = "prunes-needed-base",
-    /// Pruning trusts a clock that has just jumped ahead (rule A5).
+    /// Pruning trusts the clocks alone (rule A5).
     PrunesAfterClockStep = "prunes-after-clock-step",
-    /// Pruning trusts a base from when the clock was behind (rule A5).
-    PrunesByBackdatedBase = "prunes-by-backdated-base",
     /// The archiver of another cluster continues an archive (rule A6).
     CopyTakesArchive = "copy-takes-archive",
     /// A cluster with an old copy of the store continues an archive (rule A6).

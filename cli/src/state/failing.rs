@@ -58,12 +58,24 @@ pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result
     }
 }
 
+/// The result of `cancel --compensate`.
+pub(super) fn job_aborted(was_running: Result<bool, Error>) -> Result<u8, Failure> {
+    match was_running.map_err(Failure::error)? {
+        true => crate::write_out([
+            "the job was cancelled, and the handler of its failure runs if its kind has one; see `funk state jobs`",
+        ]),
+        false => Err(Failure::error(
+            "the entity has no such job that runs or waits; see `funk state jobs`. To discard one that has failed for good, leave out --compensate",
+        )),
+    }
+}
+
 /// The result of `retry` or `discard`.
 pub(super) fn repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
     match was_found.map_err(Failure::error)? {
         true => crate::write_out([text]),
         false => Err(Failure::error(
-            "the inbox begins with no such message; see `funk state messages`",
+            "the inbox begins with no such message; see `funk state messages`, or name a job with --job",
         )),
     }
 }

@@ -55,7 +55,9 @@ impl Repair {
 
     fn check(self, state: Option<State>) -> Result<(), Failure> {
         let problem = match state {
-            None => "name a kind and a key, or select jobs with --failed or --state",
+            None => {
+                "name a kind and a key, or select jobs with --failed or --state; other filters only narrow that"
+            }
             Some(State::Unread) => {
                 "these jobs have ended; the program must take their signals, with `on_unread` or `take_unread_signals`"
             }
@@ -82,6 +84,10 @@ impl Repair {
     }
 }
 
+fn count(jobs: usize) -> String {
+    format!("{jobs} job{}", if jobs == 1 { "" } else { "s" })
+}
+
 impl Bulk {
     /// Lists first, so that a job that fails again at once is not changed twice.
     pub(super) async fn run(
@@ -93,7 +99,7 @@ impl Bulk {
         repair.check(filter.state())?;
         let (jobs, verb) = (filter.collect(all).await?, repair.verb());
         if self.dry_run {
-            let summary = (!self.json).then(|| format!("{} jobs would be {verb}", jobs.len()));
+            let summary = (!self.json).then(|| format!("{} would be {verb}", count(jobs.len())));
             return crate::write_out(jobs.iter().map(|job| job.line(self.json)).chain(summary));
         }
         let bar = super::progress(Some(jobs.len() as u64), "{wide_bar} {pos} of {len} jobs");
@@ -131,7 +137,7 @@ impl Bulk {
         bar.finish_and_clear();
         crate::write_out([match (self.json, counts.skipped) {
             (true, _) => crate::output::json(&counts),
-            (false, 0) => format!("{} jobs were {verb}", counts.changed),
+            (false, 0) => format!("{verb} {}", count(counts.changed)),
             (false, skipped) => format!(
                 "{} jobs were {verb}, and {skipped} had changed meanwhile",
                 counts.changed

@@ -78,8 +78,8 @@ impl From<Details> for Job {
             Details::Failed(_) => State::Failed,
             Details::Unread(_) => State::Unread,
             Details::Present(job) if job.failure.is_some() => State::Compensating,
-            Details::Present(job) if job.signal.is_some() || job.sleep.is_some() => State::Waiting,
             Details::Present(job) if job.failures > 0 => State::Failing,
+            Details::Present(job) if job.signal.is_some() || job.sleep.is_some() => State::Waiting,
             Details::Present(_) => State::Running,
         };
         Self { details, state }
@@ -134,7 +134,13 @@ fn describe(job: &JobStatus) -> String {
     }
     let error = job.last_error.as_deref();
     let error = error.unwrap_or(super::failing::UNKNOWN_ERROR);
-    format!("{text}, and has failed {} times: {error}", job.failures)
+    let is_beside_wait = job.signal.is_some() || job.sleep.is_some();
+    let step = job.step.as_ref().filter(|_| is_beside_wait);
+    let subject = step.map_or_else(String::new, |step| format!("its step {step:?} "));
+    format!(
+        "{text}, and {subject}has failed {} times: {error}",
+        job.failures
+    )
 }
 
 impl Item for Job {
@@ -249,7 +255,7 @@ async fn present_jobs(
 ) -> Result<Vec<JobStatus>, Error> {
     match state {
         Some(State::Waiting) => entities.jobs_by_wait(shard, true).await,
-        Some(State::Running | State::Failing) => entities.jobs_by_wait(shard, false).await,
+        Some(State::Running) => entities.jobs_by_wait(shard, false).await,
         _ => entities.jobs(shard).await,
     }
 }

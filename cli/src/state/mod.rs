@@ -197,7 +197,7 @@ enum Command {
     /// The results of a job's steps stay. A job that has failed for good and is kept is resumed.
     Retry {
         /// Name of the entity's kind
-        #[arg(requires = "key", required_unless_present_any = ["state", "failed"])]
+        #[arg(requires = "key", required_unless_present_any = ["state", "failed", "of_kind", "job", "error"])]
         kind: Option<String>,
         /// Its key
         key: Option<String>,
@@ -229,7 +229,7 @@ enum Command {
         #[arg(long)]
         compensate: bool,
         /// Name of the entity's kind
-        #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed"])]
+        #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed", "of_kind", "job", "error"])]
         kind: Option<String>,
         /// Its key
         key: Option<String>,
@@ -521,11 +521,10 @@ async fn execute(
             compensate,
             ..
         } => match compensate {
-            true => failing::job_repaired(
+            true => failing::job_aborted(
                 entities
                     .abort_job(kind, key.clone(), job, job_repairs::ABORT_REASON)
                     .await,
-                "the job was cancelled, and the handler of its failure runs; see `funk state jobs`",
             ),
             false => failing::job_repaired(
                 entities.cancel_job(kind, key.clone(), job).await,

@@ -119,7 +119,10 @@ pub(super) fn step(
             let version = text.parse().ok().filter(|version| *version > 0);
             Step::Version(version.ok_or_else(|| Fault::invalid("a version is a number from 1"))?)
         }
-        ("POST", ["fail"]) => Step::GiveUp(reason(&body)?),
+        ("POST", ["fail"]) => Step::GiveUp {
+            reason: reason(&body)?,
+            keeps: query.parse("keep")? == Some(true),
+        },
         _ => return Err(Fault::invalid(STEP_USAGE)),
     };
     query.end().map(|()| step)

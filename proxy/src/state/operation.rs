@@ -231,8 +231,11 @@ pub(super) enum Step {
     },
     /// The version in which the program has this job.
     Version(u32),
-    /// With the reason.
-    GiveUp(String),
+    GiveUp {
+        reason: String,
+        /// Whether it counts as a policy that has run out.
+        keeps: bool,
+    },
 }
 
 impl Step {

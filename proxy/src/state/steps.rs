@@ -165,7 +165,11 @@ impl Step {
             Self::SetResult(result) => blob.set_result(job, result).await?,
             Self::Keep { if_exhausted } => blob.keep_steps(job, if_exhausted).await?,
             Self::Version(_) => unreachable!("it takes no lock"),
-            Self::GiveUp(reason) => job.give_up(reason),
+            Self::GiveUp {
+                reason,
+                keeps: true,
+            } => job.exhaust(None, reason),
+            Self::GiveUp { reason, .. } => job.give_up(reason),
         }
         Ok(Reply::Done)
     }

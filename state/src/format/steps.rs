@@ -47,6 +47,8 @@ pub(crate) const RESUMED: &str = "resumed";
 pub(crate) const FINAL: &str = "final/";
 /// Begins the empty row of a step or wait that the handler of a failure has begun.
 pub(crate) const HANDLER: &str = "handler/";
+/// Precedes the name of a signal that the handler of the failure has consumed.
+pub(crate) const HANDLER_SIGNAL: &str = "handler-signal/";
 /// Begins the empty row of an event whose wait has timed out.
 pub(crate) const IDLE: &str = "idle/";
 /// Begins the row of [`SHARED_MAP`] with a job's [`Left`](super::job_notes::Left).

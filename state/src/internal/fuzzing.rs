@@ -5,6 +5,7 @@
 
 use crate::format::head::StoredMessage;
 use crate::format::index::{Catalog, IndexId};
+use crate::format::job_notes::List;
 use crate::format::periods::{self, PeriodKey, Place, StoredReceipt, Summary};
 use crate::format::record::{Record, RecordKey, State, budgeted_bytes};
 use crate::format::steps::{Progress, parse_unread};
@@ -52,6 +53,7 @@ pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
 /// The key of a row of an index.
 pub fn reencode_term(bytes: &[u8]) -> Option<Vec<u8>> {
     let (id, _) = IndexId::of(bytes)?;
+    std::hint::black_box(List::Kept.parse(&bytes.to_vec().into()));
     let (term, key) = id.parse(&bytes.to_vec().into())?;
     let row = id.row(&term, &key);
     assert!(row[1..] == bytes[1..] && id.equal(&term).contains(&row));

@@ -123,7 +123,7 @@ pub(super) async fn repair_job(
         .ok_or_else(missing)
 }
 
-/// The line of `funk state get`, with `terms`, `failing_timers`, `job_statuses`, `parts`, `messages`, and why the first of these fails.
+/// The line of `funk state get`, with `terms`, `failing_timers`, `job_statuses`, `kept_jobs`, `parts`, `messages`, and why the first of these fails.
 async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Result<Value, Error> {
     let bytes = Bytes::from(key.to_owned());
     let entity = entities.get(kind, bytes.clone()).await?;
@@ -139,6 +139,7 @@ async fn view(entities: &EntityClient, kind: &str, key: &str, shards: u32) -> Re
     }
     view["terms"] = json!(entities.preview_terms(kind, bytes.clone()).await?);
     view["job_statuses"] = json!(entities.jobs_of(kind, bytes.clone()).await?);
+    view["kept_jobs"] = json!(entities.ended_jobs_of(kind, bytes.clone()).await?.0);
     let (mut parts, mut messages) = (Vec::new(), Vec::new());
     let visit = |part: ExportedPart| {
         let rows: Vec<_> = part

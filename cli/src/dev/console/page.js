@@ -176,10 +176,10 @@ function whereabouts({ running, attempt, step, signal, sleep, due_ms: due }) {
   return running ? `runs attempt ${attempt}${place}` : `waits${until} for attempt ${attempt}${place}`;
 }
 
-function job(entity, status) {
+function job(entity, status, place) {
   const notes = [status.failure !== null && `has failed for good: ${status.failure}`, status.last_error];
   const actions = ['retry', 'cancel'].map((action) => button(action, () => repair(entity, status.job, action)));
-  return [status.job, make('span', {}, whereabouts(status), note(notes.filter(Boolean).join('; '))), make('div', { className: 'acts' }, ...actions)];
+  return [status.job, make('span', {}, place, note(notes.filter(Boolean).join('; '))), make('div', { className: 'acts' }, ...actions)];
 }
 
 function sections(entity) {
@@ -190,7 +190,10 @@ function sections(entity) {
     ...table('Timers', Object.entries(entity.timers ?? {}).map(([name, due]) => timer(entity, name, due))),
     ...table('Terms', entity.terms.flatMap(index)),
     ...table('Expiry', entity.expires ? [[time(entity.expires)]] : []),
-    ...table('Jobs', entity.job_statuses.map((status) => job(entity, status))),
+    ...table('Jobs', [
+      ...entity.job_statuses.map((status) => job(entity, status, whereabouts(status))),
+      ...entity.kept_jobs.map((kept) => job(entity, kept, 'is kept, and a retry resumes it')),
+    ]),
     ...table('Pending messages', messages, `${messages.length < entity.max_rows ? '' : 'the first '}${messages.length}`),
     ...(entity.message_error ? [problem(`The first message fails: ${entity.message_error}`)] : []),
     ...entity.parts.flatMap((part) => collection(entity, part)),

@@ -154,7 +154,7 @@ impl Session {
         let job = job.ok_or_else(|| {
             Fault::invalid("only a job has steps and waits, and can fail for good")
         })?;
-        if matches!(step, Step::GiveUp(_)) && job.failure.is_some() {
+        if matches!(step, Step::GiveUp { .. }) && job.failure.is_some() {
             return Err(Fault::invalid(
                 "the job has failed for good already; handle the header `funk-failure`, and respond with 2xx",
             ));

@@ -219,6 +219,7 @@ impl<T: EntityState> Job<T> {
         let _open = self.run.branches.open();
         let attempt = &*self.run.attempt;
         let updated = self.transact(None, |mut entity: Entity<T>| async move {
+            entity.steps().note_going_on(attempt).await?;
             if attempt.read(|state| state.has_unstored()) {
                 entity.steps().store_notes(attempt, None).await?;
             }
@@ -235,6 +236,8 @@ impl<T: EntityState> Job<T> {
     where
         F: Future<Output = Result<R, BoxError>>,
     {
+        // This commit may cancel or replace the job.
+        crate::lock(&self.run.permit).take();
         let trace = self.run.trace(Source::Update, step);
         let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
         match self
@@ -286,6 +289,7 @@ impl Run {
     }
 
     async fn open(&self) -> Transaction {
+        crate::lock(&self.permit).take();
         let opened = Box::pin(async {
             let entity = RecordKey::entity(&self.kind, &self.request.key)?;
             Transaction::open(

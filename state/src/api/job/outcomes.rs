@@ -12,6 +12,7 @@ use super::options::StepOptions;
 use super::steps::NotYet;
 use super::{Job, VERSION, decode};
 use crate::api::client::EntityClient;
+use crate::api::collections::to_json;
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
 use crate::shell::service::publishing::NEWS_TIMEOUT;
@@ -101,7 +102,9 @@ impl<T: EntityState> Job<T> {
     ) -> Result<(), Error> {
         let run = &*self.run;
         run.check_unlocked()?;
-        let result = run.or_abort(run.encode(self.name(), result, VERSION)).await;
+        let result =
+            to_json(result, VERSION).map_err(|error| run.attempt.cannot_store(None, error));
+        let result = run.or_abort(result).await;
         let mut transaction = run.open().await;
         let stored = run
             .steps(&mut transaction)

@@ -19,7 +19,7 @@ pub(super) struct Permit {
 }
 
 impl Run {
-    /// The id of a step that may run at once. Any call of a step uses the permit up.
+    /// The id of a step that may run at once. Any call of a step uses the permit up, and so does any transaction.
     pub(super) fn use_permit(&self, step: &str, has_options: bool) -> Option<String> {
         let Permit { prefix, since } = lock(&self.permit).take()?;
         let is_new = {

@@ -380,7 +380,7 @@ impl Run {
         result: &R,
         version: u32,
     ) -> Result<State, Error> {
-        to_json(result, version).map_err(|error| self.attempt.cannot_store(name, error))
+        to_json(result, version).map_err(|error| self.attempt.cannot_store(Some(name), error))
     }
 
     async fn begin(&self, name: &str) -> Step<State> {

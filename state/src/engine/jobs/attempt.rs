@@ -319,11 +319,11 @@ impl AttemptState {
         self.verdict = (Failed::ForGood, Some(reason));
     }
 
-    /// The last try of a step has ended the attempt. If the job has given up because of that, its own decision stands (rule W14).
-    pub(crate) fn exhaust(&mut self, step: &str, reason: String) {
+    /// The last try of a step, or a result that cannot be stored, has ended the attempt. If the job has given up because of that, its own decision stands (rule W14).
+    pub(crate) fn exhaust(&mut self, step: Option<&str>, reason: String) {
         if !self.verdict.0.is_final() {
             self.verdict = (Failed::Exhausted, Some(reason));
-            self.last_step = Some(step.to_owned());
+            self.last_step = step.map(str::to_owned).or(self.last_step.take());
         }
     }
 

@@ -109,6 +109,7 @@ impl Blob {
 
     /// Stores what the attempt has noted, such as the errors that the job has handled. Call it once before a commit that is no step or wait.
     pub async fn store_notes(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().note_going_on(job).await?;
         self.steps().store_notes(job, None).await
     }
 

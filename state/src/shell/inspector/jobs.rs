@@ -4,6 +4,7 @@ use bytes::Bytes;
 use funk::OwnedShard;
 
 use super::Inspector;
+use crate::engine::jobs::lifecycle::Phase;
 use crate::engine::jobs::record::JobRecord;
 use crate::engine::rows::{ONLY, Row};
 use crate::format::feed::changes::TRACES;
@@ -72,6 +73,12 @@ impl Inspector {
                 wait.takes_signal = true;
                 wait.name = Vec::from_iter(deadline.sources.iter().map(Source::name)).join(" or ");
             }
+            if report.wait.is_some()
+                && let Some((step, begun)) = reader.failing_step(name, self.node.now_ms()).await?
+            {
+                report.timer.failures = begun.failures;
+                (report.step, report.last_error) = (Some(step), begun.error);
+            }
             report.failure = reader.failure(name).await?;
             Ok::<_, Error>(true)
         };
@@ -113,6 +120,10 @@ impl Inspector {
             Repair::Retry if kept_ms.is_some() => _ = steps.resume_job(job).await?,
             Repair::Retry => {
                 steps.skip_backoffs(job, None).await?;
+                // The handler of a failure must not change what a resumption forgets.
+                if steps.phase(job).await? == Phase::Running {
+                    steps.forget_final_errors(job).await?;
+                }
                 steps.writer.renew_job(job, None);
             }
         }

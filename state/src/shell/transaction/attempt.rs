@@ -94,17 +94,23 @@ impl Attempt {
         self.update(|state| state.give_up(reason));
     }
 
+    /// The job is not to be retried, although it has not given up. So it is kept as if a policy had run out (rule W14).
+    pub fn exhaust(&self, step: Option<&str>, reason: String) {
+        self.update(|state| state.exhaust(step, reason));
+    }
+
     /// Why the job is not to be retried, if it is not.
     pub fn given_up(&self) -> Option<String> {
         self.read(|state| state.final_reason().map(str::to_owned))
     }
 
-    /// Ends the job, because a retry would only repeat the action. Returns the reason.
-    pub(crate) fn cannot_store(&self, step: &str, cause: Error) -> Error {
+    /// Ends the job, because a retry would only repeat the action. Returns the reason. `step` is `None` for the job's own result.
+    pub(crate) fn cannot_store(&self, step: Option<&str>, cause: Error) -> Error {
+        let name = step.unwrap_or(&self.name);
         let error =
-            cause.map_message(|text| format!("the result of {step:?} cannot be stored: {text}"));
+            cause.map_message(|text| format!("the result of {name:?} cannot be stored: {text}"));
         if !mutated(Mutant::UnstorableResultRetried) {
-            self.give_up(error.to_string());
+            self.exhaust(step, error.to_string());
         }
         error
     }

@@ -56,6 +56,10 @@ impl Stored {
             && !self.items.contains(&xxh3_64(item.as_bytes()))
     }
 
+    pub(crate) fn may_have_errors(&self) -> bool {
+        self.has_errors || self.unread.is_some()
+    }
+
     /// Whether this is the result of a step that must yield errors first (rule W6). Their rows precede it.
     pub(super) fn follows_errors(&self, item: &str) -> bool {
         let step = item.strip_prefix(STEP).filter(|_| self.has_errors);

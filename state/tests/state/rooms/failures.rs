@@ -9,6 +9,7 @@ use super::steps::{HOUR, effect, effects, order, outside, program};
 use super::workflows::{fail, succeed};
 use super::*;
 use crate::conditions::reason;
+use crate::counter::sleep;
 
 fn without_compensation() -> EntitiesBuilder {
     Entities::builder().kind(kind().job("order", order))
@@ -88,6 +89,54 @@ fn w14_a_kept_job_outlasts_an_import_and_a_restore() {
         assert!(world.client.resume_failed_job(&failed).await.unwrap());
         assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
         assert_eq!(effects(0).await.len(), 5);
+    });
+}
+
+#[test]
+fn w14_a_job_whose_result_cannot_be_stored_is_kept_for_a_corrected_program() {
+    simulate(async {
+        let world = World::with(without_compensation).await;
+        for result in [f64::NAN, 1.0] {
+            program(move |job| async move {
+                succeed(&job, "charge").await?;
+                job.step("ship", |_| outside("ship", result))
+                    .await
+                    .map(drop)
+            });
+            if result.is_nan() {
+                world.order().await;
+                assert_eq!(world.await_failed_job().await.step.unwrap(), "ship");
+            }
+        }
+        assert!(world.client.retry_job("room", "a", "order").await.unwrap());
+        assert_eq!(world.outcome().await, JobOutcome::NoResult);
+        assert_eq!(effects(0).await, ["ship"]);
+    });
+}
+
+#[test]
+fn w14_resuming_tries_all_parallel_steps_again_but_none_whose_error_was_handled() {
+    async fn send(job: &Job<Room>, name: &str) -> Result<(), BoxError> {
+        let options = StepOptions::new().policy(RetryPolicy::default().attempts(1));
+        let action = |own: StepTry| async move {
+            effect(name);
+            sleep(100).await;
+            (own.number > 1).then_some(()).ok_or("down")
+        };
+        job.step_with_options(name, options, action).await
+    }
+    simulate(async {
+        let world = World::with(without_compensation).await;
+        program(async |job| {
+            _ = send(&job, "handled").await;
+            let (a, b) = tokio::join!(send(&job, "a"), send(&job, "b"));
+            a.and(b)
+        });
+        world.order().await;
+        let failed = world.await_failed_job().await;
+        assert!(world.client.resume_failed_job(&failed).await.unwrap());
+        assert_eq!(world.outcome().await, JobOutcome::NoResult);
+        assert_eq!(effects(0).await, ["handled", "a", "b", "a", "b"]);
     });
 }
 

@@ -60,6 +60,26 @@ fn w8_a_step_of_a_race_is_retried_by_its_own_policy() {
 }
 
 #[test]
+fn w7_operators_see_the_error_of_a_step_that_backs_off_beside_a_wait() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let options = StepOptions::new().retry(|_, _| Retry::After(HOUR));
+            let race = job.race("race").signal("stop");
+            let race = race.step_with_options("ship", options, |_| fail("ship", "down"));
+            race.await.map(drop)
+        });
+        world.order().await;
+        let job = world.await_job(|job| job.signal.is_some()).await;
+        let error = job.last_error.unwrap();
+        assert_eq!(
+            (job.failures, &*job.step.unwrap(), &*error),
+            (1, "ship", "down")
+        );
+    });
+}
+
+#[test]
 fn w6_a_strict_job_gets_the_same_error_in_every_attempt() {
     simulate(async {
         let strict = || Entities::builder().kind(kind().job("order", order).strict_jobs());

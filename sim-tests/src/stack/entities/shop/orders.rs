@@ -134,6 +134,8 @@ impl Shop {
             self.check_ended(&order);
         } else if random.chance(0.1) {
             self.reach("jobs with steps replaced");
+            // A start alone would wait for a compensation (rule W14), which would then see the next process.
+            order.cancel_job(JOB);
         } else {
             return;
         }

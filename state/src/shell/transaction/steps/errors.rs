@@ -8,10 +8,11 @@ use crate::format::steps::{
 };
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::{Attempt, check_name};
 use crate::types::error::Error;
 use crate::types::items::Items;
-use crate::types::limits::{MAX_STEP_ERROR_BYTES, MAX_STEPS};
+use crate::types::limits::{MAX_RACE_SOURCES, MAX_STEP_ERROR_BYTES, MAX_STEPS};
 use crate::types::retry::shortened;
 
 /// So many rows of a job can be changed in one commit.
@@ -19,6 +20,27 @@ const ROWS_PER_COMMIT: usize = 512;
 
 fn errors_from(step: &str, number: u32) -> Items {
     Items::prefix(error_rows(step)).from(error_row(step, number))
+}
+
+impl Reader<'_> {
+    /// A step that has failed, and waits for its retry.
+    pub(crate) async fn failing_step(
+        &self,
+        job: &str,
+        now_ms: u64,
+    ) -> Result<Option<(String, Begun)>, Error> {
+        let marks = self
+            .items(&map_of(job), &Items::prefix(BEGUN), MAX_RACE_SOURCES)
+            .await?;
+        for (item, row) in marks {
+            let begun: Begun = parse(State::of_row(&row)?)?;
+            if begun.error.is_some() && begun.retry_ms > now_ms {
+                let step = String::from_utf8_lossy(&item[BEGUN.len()..]);
+                return Ok(Some((step.into_owned(), begun)));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl Steps<'_> {
@@ -151,6 +173,9 @@ impl Steps<'_> {
             attempt.read(|state| (state.errors.count(step), state.errors.unstored().len()));
         if error.is_final {
             self.put_own(attempt, &error_row(step, number), json(&error))?;
+            if attempt.failure.is_none() && self.writer.records.gateway.keeps_jobs() {
+                self.put(&attempt.name, &[FINAL, step].concat(), json(&number))?;
+            }
         }
         Error::check_size("the number of a job's errors", unstored, MAX_STEPS)?;
         attempt.update(|state| state.fail_step(step, error));
@@ -190,7 +215,7 @@ impl Steps<'_> {
             if let Some(error) = error.filter(|error| error.is_final && attempt.failure.is_none()) {
                 let message = error.message;
                 let reason = format!("the last attempt of the step {step:?} has failed: {message}");
-                attempt.update(|state| state.exhaust(&step, reason));
+                attempt.update(|state| state.exhaust(Some(&step), reason));
                 self.put(job, &[FINAL, &step].concat(), json(&number))?;
             } else if !mutated(Mutant::UnhandledErrorKept) {
                 self.remove_errors(job, &step, number).await?;

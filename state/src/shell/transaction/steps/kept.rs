@@ -5,9 +5,11 @@ use crate::format::head::Head;
 use crate::format::job_notes::{Kept, MAX_NOTED_REASON_BYTES};
 use crate::format::record::State;
 use crate::format::steps::{
-    EXHAUSTED, FAILURE, FINAL, HANDLER, KEEP, KEPT, LEFT, RESUMED, SEED, SHARED_MAP, begun_row,
-    event_row, kept_job_of, kept_map_of, map_of, signal_row, step_row, wait_row,
+    EXHAUSTED, FAILURE, FINAL, HANDLER, HANDLER_SIGNAL, KEEP, KEPT, LEFT, RESUMED, SEED,
+    SHARED_MAP, begun_row, event_row, kept_job_of, kept_map_of, map_of, signal_row, step_row,
+    wait_row,
 };
+use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::attempt::Attempt;
@@ -16,7 +18,7 @@ use crate::types::items::Items;
 use crate::types::limits::MAX_JOBS;
 
 /// Resuming forgets so many steps and waits of the failure's handler, and so many final errors. They must fit one commit.
-const MAX_FORGOTTEN: usize = 64;
+const MAX_FORGOTTEN: usize = 256;
 
 fn rename(head: &mut Head, from: &str, to: String) {
     let map = head.maps.remove(from);
@@ -111,16 +113,15 @@ impl Steps<'_> {
             rename(head, &kept_map_of(job), map_of(job));
             head.kept.remove(job);
         });
-        for (step, number) in self.take_rows(job, FINAL).await? {
-            if !mutated(Mutant::FinalErrorStays) {
-                self.remove_errors(job, &step, parse(number)?).await?;
-            }
-        }
+        self.forget_final_errors(job).await?;
         for (name, _) in self.take_rows(job, HANDLER).await? {
-            for row in [step_row, begun_row, wait_row, signal_row, event_row] {
+            for row in [step_row, begun_row, wait_row, event_row] {
                 self.remove(job, &row(&name));
             }
             self.remove_errors(job, &name, 0).await?;
+        }
+        for (name, _) in self.take_rows(job, HANDLER_SIGNAL).await? {
+            self.remove(job, &signal_row(&name));
         }
         for row in [FAILURE, EXHAUSTED, KEPT] {
             self.remove(job, row);
@@ -132,6 +133,27 @@ impl Steps<'_> {
         self.put(job, RESUMED, json(&resumed.unwrap_or(0).saturating_add(1)))?;
         self.writer.remove_outcome(job);
         self.writer.renew_job(job, None);
+        Ok(())
+    }
+
+    /// Gives new tries to the steps that have run out of them, unless the job has gone on since.
+    pub(crate) async fn forget_final_errors(&mut self, job: &str) -> Result<(), Error> {
+        for (step, number) in self.take_rows(job, FINAL).await? {
+            if !mutated(Mutant::FinalErrorStays) {
+                self.remove_errors(job, &step, parse(number)?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The job does something for the first time, which may depend on its errors so far. So they must stay (rule W6).
+    pub(crate) async fn note_going_on(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        if attempt.failure.is_none()
+            && lock(&attempt.stored).may_have_errors()
+            && !mutated(Mutant::HandledErrorForgotten)
+        {
+            self.take_rows(&attempt.name, FINAL).await?;
+        }
         Ok(())
     }
 
@@ -147,10 +169,15 @@ impl Steps<'_> {
         Ok(taken)
     }
 
-    /// Notes that the handler of a failure, and not the job, has begun a step or a wait. Resuming then forgets it.
-    pub(super) fn note_handlers_own(&mut self, attempt: &Attempt, name: &str) -> Result<(), Error> {
+    /// Notes that the handler of a failure, and not the job, has begun a step or a wait, or has consumed a signal. Resuming then forgets that.
+    pub(super) fn note_handlers(
+        &mut self,
+        attempt: &Attempt,
+        prefix: &str,
+        name: &str,
+    ) -> Result<(), Error> {
         match attempt.failure.is_some() && self.writer.records.gateway.keeps_jobs() {
-            true => self.put(&attempt.name, &[HANDLER, name].concat(), text("")),
+            true => self.put(&attempt.name, &[prefix, name].concat(), text("")),
             false => Ok(()),
         }
     }

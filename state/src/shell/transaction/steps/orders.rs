@@ -13,7 +13,7 @@ use crate::types::error::Error;
 use crate::types::retry::{RetryPolicy, shortened};
 
 impl Steps<'_> {
-    pub(super) async fn phase(&self, job: &str) -> Result<Phase, Error> {
+    pub(crate) async fn phase(&self, job: &str) -> Result<Phase, Error> {
         if self.id_of(job).is_none() {
             let is_kept = self.writer.content.head().kept.contains_key(job);
             return Ok(if is_kept { Phase::Kept } else { Phase::Absent });
@@ -61,6 +61,10 @@ impl Steps<'_> {
         // An older node would not start a successor.
         if phase.on(order) == Action::QueueSuccessor && !self.writer.records.gateway.keeps_jobs() {
             phase = Phase::Running;
+        }
+        if (phase, phase.on(order)) == (Phase::Kept, Action::Replace) {
+            let node = self.writer.records.node.name();
+            tracing::warn!(%node, entity = %self.writer.key, job, "a job that has failed for good is started anew; its kept steps are discarded");
         }
         if (phase, order) == (Phase::Running, Order::Ensure) {
             self.writer.changes.ensured.insert(job.to_owned(), policy);

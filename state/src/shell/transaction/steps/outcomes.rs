@@ -40,7 +40,7 @@ impl Steps<'_> {
     ) -> Result<(), Error> {
         self.writer.records.gateway.check_workflows()?;
         let job = &attempt.name;
-        check_row(&result).map_err(|error| attempt.cannot_store(job, error))?;
+        check_row(&result).map_err(|error| attempt.cannot_store(None, error))?;
         self.keep_outcome(job, &result_row(job), result).await
     }
 

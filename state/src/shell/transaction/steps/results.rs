@@ -74,12 +74,15 @@ impl Steps<'_> {
             attempt.update(|state| state.defer_step(name, backoff));
             return Ok(Step::Pending);
         }
+        if mark.is_none() || attempt.read(|state| state.errors.count(name) > 0) {
+            self.note_going_on(attempt).await?;
+        }
         if mark.is_none() {
             self.check_room(&attempt.name, attempt.failure.is_some())?;
             if !mutated(Mutant::BegunStepUnmarked) {
                 self.put_own(attempt, &begun_row(name), json(&Begun::default()))?;
             }
-            self.note_handlers_own(attempt, name)?;
+            self.note_handlers(attempt, HANDLER, name)?;
         }
         let mut seed = self.seed(attempt).await?;
         if mutated(Mutant::StepIdChanges) {
@@ -158,7 +161,7 @@ impl Steps<'_> {
                     "the step {name:?} has a result already; begin a step before you run it"
                 )));
             }
-            check_row(&result).map_err(|error| attempt.cannot_store(name, error))?;
+            check_row(&result).map_err(|error| attempt.cannot_store(Some(name), error))?;
             // The result takes the place of the mark, so the limit cannot reject an action that has run.
             match self.get_own(attempt, &begun_row(name)).await? {
                 Some(_) => self.remove(job, &begun_row(name)),

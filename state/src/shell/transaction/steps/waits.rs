@@ -3,7 +3,9 @@
 use super::{Steps, json, text};
 use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
-use crate::format::steps::{Deadline, IDLE, Source, Wait, event_wait, wait_row};
+use crate::format::steps::{
+    Deadline, HANDLER, HANDLER_SIGNAL, IDLE, Source, Wait, event_wait, wait_row,
+};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
 use crate::shell::transaction::attempt::{Attempt, check_name};
@@ -115,9 +117,12 @@ impl Steps<'_> {
         match &stored {
             Some(stored) => wait.adopt(stored),
             None if attempt.failure.is_some() && self.first_stored(job, wait).await?.is_none() => {
-                self.note_handlers_own(attempt, &wait.name)?
+                self.note_handlers(attempt, HANDLER, &wait.name)?
             }
             None => {}
+        }
+        if stored.is_none() {
+            self.note_going_on(attempt).await?;
         }
         let mut winner = wait.deadline.winner.clone();
         // The job has retried the race, and has yet to pass the errors of its earlier tries.
@@ -131,7 +136,7 @@ impl Steps<'_> {
             if let Some(step) = self.failed_step(attempt, wait).await? {
                 return Ok(Waited::Step(step));
             }
-            winner = self.consume_first(job, wait).await?;
+            winner = self.consume_first(attempt, wait).await?;
         }
         let is_decided = wait.decide(winner.as_ref(), self.writer.records.node.now_ms());
         if wait.is_race() || winner.is_none() {
@@ -213,9 +218,10 @@ impl Steps<'_> {
     /// Finds the winner. One from the mailbox moves to the job's own rows, where later attempts find it.
     async fn consume_first(
         &mut self,
-        job: &str,
+        attempt: &Attempt,
         wait: &PendingWait,
     ) -> Result<Option<Source>, Error> {
+        let job = &attempt.name;
         if let Some(source) = self.first_stored(job, wait).await? {
             return Ok(Some(source));
         }
@@ -226,6 +232,9 @@ impl Steps<'_> {
             self.remove_unread(job, &unread).await?;
         }
         self.put(job, &wait.row_of(&unread.source), unread.value)?;
+        if let Source::Signal(name) = &unread.source {
+            self.note_handlers(attempt, HANDLER_SIGNAL, name)?;
+        }
         Ok(Some(unread.source))
     }
 
