@@ -62,9 +62,9 @@ def test_each_payment_ends_as_one_sale_or_one_refund(rollout: Rollout, sale: str
     if sale == "late":
         cluster.skip_wait(sales, sale, "checkout", "release")
     assert await_notes(cluster, path, len(notes)) == notes
-    for payment in ("first", "second"):
+    for payment in ("first", "2/é"):
         pay(cluster, sale, payment)
-    assert await_notes(cluster, path, len(notes) + 1) == [*notes, "refunded second"]
+    assert await_notes(cluster, path, len(notes) + 1) == [*notes, "refunded 2/é"]
 
 
 def test_a_job_knows_its_first_version_and_migrates_older_results(rollout: Rollout) -> None:

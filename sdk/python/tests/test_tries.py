@@ -67,6 +67,11 @@ def test_the_steps_of_a_race_have_their_own_retries(key: str, form: str) -> None
     assert run(key, f"race-{form}") == ["eager", 3]
 
 
+@FORMS
+def test_of_steps_that_end_at_once_only_the_winner_commits(key: str, form: str) -> None:
+    assert [run(key, f"tie-{form}")] == notes(key)
+
+
 def test_a_retry_and_a_signal_arrive_while_another_step_runs(beside: Cluster, key: str) -> None:
     start(trials, key, "beside")
     assert await_notes(trials, key, 2) == ["flaky 3", "after flaky 3"]

@@ -5,8 +5,8 @@ import json
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from concurrent.futures import Future, InvalidStateError
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Literal, NoReturn
 
 from . import _running, _wire
@@ -49,6 +49,13 @@ def _check_in_race(lost: Future[None] | None) -> None:
     """A race ends under the turn. So a loser that checks this under the turn commits nothing afterwards."""
     if lost is not None and lost.done():
         raise asyncio.CancelledError
+
+
+def _end_race(lost: Future[None] | None) -> None:
+    """Its remaining steps have lost. That is certain once one of them has an outcome, although the proxy has yet to name the winner."""
+    with suppress(InvalidStateError):
+        if lost is not None:
+            lost.set_result(None)
 
 
 class Attempt:
@@ -347,6 +354,8 @@ class Attempt:
             _check_in_race(lost)
             reply = await self._send(own, own.finish(result, takes_along=self._shares_transaction()))
             self._permit = Permit(body_of(reply)) if reply["status"] == PERMITTED else None
+            if own.has_result:
+                _end_race(lost)
         if reply["status"] == CONFLICT:
             raise StepConflict(f"the step {own.name!r} has changed the entity, but what it had read is outdated; use update_once()")
 
@@ -373,6 +382,7 @@ class Attempt:
             _check_in_race(lost)
             if (await self._send(own, own.report(report)))["status"] == PENDING:
                 return None
+            _end_race(lost)
         self._recorded.add(own.name)
         return self._copy(error, stored) if self._is_strict else error, time_of_error(stored)
 
@@ -438,9 +448,9 @@ class Attempt:
             return await self._await_outcome(resource, name, after)
 
     async def _await_outcome(
-        self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool, end: Callable[[], None] = lambda: None
+        self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool, lost: Future[None] | None = None
     ) -> Reply:
-        """`start` is called if the wait is pending. Its result says when to ask again at once. `end` is called with the outcome, under the turn."""
+        """`start` is called if the wait is pending. Its result says when to ask again at once. The outcome completes the future `lost`."""
         session = self._session
         with self._or_abort(), self._lock:
             self._permit = None
@@ -462,7 +472,7 @@ class Attempt:
             while True:
                 async with self._branches.turn():
                     if (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] != PENDING:
-                        end()
+                        _end_race(lost)
                         break
                 await self._idle(WAIT, time.monotonic(), is_due := is_due or start())
         except (asyncio.CancelledError, FunkError):
@@ -513,12 +523,8 @@ class Attempt:
                 started[step].add_done_callback(note_done)
             return lambda: any(task.done() for task in started.values())
 
-        def end() -> None:
-            if not lost.done():
-                lost.set_result(None)
-
         try:
-            reply = await self._await_outcome("races", name, after, json.dumps(sources).encode(), start, end)
+            reply = await self._await_outcome("races", name, after, json.dumps(sources).encode(), start, lost)
             if reply["status"] == TIMED_OUT:
                 return None
             winner: Reply = json.loads(body_of(reply))
@@ -529,7 +535,7 @@ class Attempt:
                 raise Suspended
             return winner | {"value": task.result()}
         finally:
-            end()
+            _end_race(lost)
             if losers := {step: task for step, task in started.items() if not task.done()}:
                 for task in losers.values():
                     task.cancel()

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
+from urllib.parse import quote, unquote
 
 from fastapi import APIRouter, Header
 from funk_cluster import AsyncEntity, AsyncJob, Job, Kind, UnreadSignal
@@ -24,6 +25,10 @@ KINDS = [sales, chats]
 router = APIRouter()
 
 
+def refund(sale: AsyncEntity[Sale], payment: str) -> None:
+    sale.start_job("refund:" + quote(payment, safe=""))
+
+
 @sales.on(Paid)
 async def paid(sale: AsyncEntity[Sale], payment: Paid) -> None:
     payments = (await sale.get()).payments
@@ -31,13 +36,13 @@ async def paid(sale: AsyncEntity[Sale], payment: Paid) -> None:
         return
     payments.append(payment.id)
     if not await sale.signal_job("checkout", "paid", payment.id):
-        sale.start_job(f"refund:{payment.id}")
+        refund(sale, payment.id)
 
 
 @sales.on_unread
 async def unread(sale: AsyncEntity[Sale], signal: UnreadSignal) -> None:
     if signal.name == "paid":  # Accepted, but the job has ended without it.
-        sale.start_job(f"refund:{signal.value}")
+        refund(sale, signal.value)
 
 
 @sales.job("checkout")
@@ -50,8 +55,8 @@ async def checkout(job: AsyncJob[Sale]) -> None:
 
 
 @sales.job("refund")
-async def refund(job: AsyncJob[Sale], payment: str) -> None:
-    await job.step("refund", lambda _: job.log("notes", str).append(f"refunded {payment}"))
+async def pay_back(job: AsyncJob[Sale], payment: str) -> None:
+    await job.step("refund", lambda _: job.log("notes", str).append(f"refunded {unquote(payment)}"))
 
 
 @dataclass
@@ -81,7 +86,7 @@ VERSION = int(Path("version").read_text()) if Path("version").exists() else 1
 
 
 @chats.job("quote", version=VERSION)
-def quote(job: Job) -> None:
+def make_quote(job: Job) -> None:
     """Version 2 has cents in place of euros."""
     price = job.step("price", lambda _: 3 if VERSION == 1 else 300, migrate=lambda _, euros: 100 * euros)
     job.step("offer", lambda _: job.log("notes", str).append("offered"))

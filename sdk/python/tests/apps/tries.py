@@ -203,6 +203,30 @@ def race_thread(job: Job[int]) -> None:
     job.set_result(winner and [winner.name, winner.value])
 
 
+@trials.job("tie-task")
+async def tie_task(job: AsyncJob[int]) -> None:
+    both = asyncio.Barrier(2)
+
+    async def action(name: str, _: str) -> None:
+        note(job, name)
+        await both.wait()
+
+    winner = await job.race("race", steps={name: partial(action, name) for name in "ab"})
+    job.set_result(winner and winner.name)
+
+
+@trials.job("tie-thread")
+def tie_thread(job: Job[int]) -> None:
+    both = threading.Barrier(2)
+
+    def action(name: str, _: str) -> None:
+        note(job, name)
+        both.wait()
+
+    winner = job.race("race", steps={name: partial(action, name) for name in "ab"})
+    job.set_result(winner and winner.name)
+
+
 @trials.job("beside")
 def beside_a_running_step(job: Job[int]) -> None:
     """The attempt cannot end, so only the proxy can say that a retry is due or that a signal has come."""
