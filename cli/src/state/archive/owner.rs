@@ -31,7 +31,12 @@ pub(super) async fn check_abandoned(
 pub(super) async fn take_over(archive: &Archive, entities: &EntityClient) -> Result<(), Failure> {
     let passed = archive.take_over(entities).await;
     passed.map_err(|error| Failure::error(format!("the archive was not taken over: {error}")))?;
-    errln!("the archive now belongs to this cluster; its archivers can start");
+    match archive.windows().await {
+        Ok(windows) if windows.is_empty() => errln!(
+            "the archive has no base yet, so check its URL; this cluster's archivers can start"
+        ),
+        _ => errln!("the archive now belongs to this cluster; its archivers can start"),
+    }
     Ok(())
 }
 
