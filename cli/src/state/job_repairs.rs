@@ -113,10 +113,11 @@ impl Bulk {
             next = next + Duration::from_secs(1) / self.rate.get();
             async move {
                 turn.await;
-                repair.apply(all.entities, job)
+                job
             }
         });
-        let mut results = std::pin::pin!(paced.buffer_unordered(IN_FLIGHT));
+        let repairs = paced.map(|job| repair.apply(all.entities, job));
+        let mut results = std::pin::pin!(repairs.buffer_unordered(IN_FLIGHT));
         let mut counts = Counts {
             matched: jobs.len(),
             ..Counts::default()
