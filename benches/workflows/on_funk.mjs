@@ -19,7 +19,9 @@ async function addUp(job, steps) {
   return sum;
 }
 
-flows.job('short', async (job) => job.setResult(await addUp(job, 5)), { markSteps: Boolean(process.env.MARK_STEPS) });
+const short = async (job) => job.setResult(await addUp(job, 5));
+flows.job('short', short, { markSteps: false });
+flows.job('marked', short);
 
 flows.job('long', async (job, steps) => {
   const attempt = ++attempts;
@@ -30,10 +32,10 @@ flows.job('long', async (job, steps) => {
   }
 });
 
-async function run(flow) {
-  flow.startJob('short');
+async function run(flow, job) {
+  flow.startJob(job);
   await flow.commit();
-  return flows.jobResult(flow.key, 'short', { timeout: 120 });
+  return flows.jobResult(flow.key, job, { timeout: 120 });
 }
 
 async function wake(flow) {
@@ -47,7 +49,7 @@ async function wake(flow) {
 }
 
 const handler = flows.nodeHandler((request) => request.url.split('/')[2], async (flow, request, response) => {
-  response.end(JSON.stringify(await (request.url.endsWith('/run') ? run : wake)(flow)));
+  response.end(JSON.stringify(await (request.url.endsWith('/wake') ? wake(flow) : run(flow, request.url.split('?job=')[1] ?? 'short'))));
 });
 const server = createServer((request, response) => (request.url.startsWith('/flows/') ? handler(request, response) : response.end(String(actions))));
 attach(server.listen(process.env.PORT, '127.0.0.1'), [flows]);

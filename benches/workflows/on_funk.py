@@ -39,10 +39,10 @@ async def long(job: AsyncJob, steps: str) -> None:
             waker.set_result([total, attempt])
 
 
-async def run(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> int:
-    flow.start_job("short")
+async def run(flow: Annotated[AsyncEntity, flows.keyed_by("key")], job: str = "short") -> int:
+    flow.start_job(job)
     await flow.commit()
-    return int(await flows.job_result(flow.key, "short", timeout=120))
+    return int(await flows.job_result(flow.key, job, timeout=120))
 
 
 async def wake(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> list[int]:
@@ -54,7 +54,8 @@ async def wake(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> list[int]
     return await woken
 
 
-flows.job("short", mark_steps=bool(os.environ.get("MARK_STEPS")))(short)
+flows.job("short", mark_steps=False)(short)
+flows.job("marked")(short)
 flows.job("long")(long)
 app = FastAPI()
 install(app, [flows])

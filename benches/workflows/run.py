@@ -23,8 +23,10 @@ IN_FLIGHT = 64
 STEPS = 5
 FEW_STEPS, MANY_STEPS = 50, 5_000
 TURNS, WAKE_TURNS = 5, 15
-# In seconds. The warm-up lasts until Node has compiled the programs.
-TURN, WARM_UP, REQUEST_TIMEOUT = 3, 8, 600
+# In seconds.
+TURN, REQUEST_TIMEOUT = 3, 600
+# Node has compiled its programs after so many workflows.
+WARM_UP = 5_000
 # How long a job gets to end its attempt before it is woken again.
 SUSPENSION_TIME = 0.1
 KEYS = itertools.count()
@@ -72,7 +74,7 @@ def await_ready(system: System) -> None:
         system.ask(port, "POST", f"/flows/ready-{port}/run")
 
 
-async def load(system: System, seconds: float) -> tuple[float, float]:
+async def load(system: System, seconds: float, query: str = "") -> tuple[float, float]:
     """The time and the processor time for one workflow, from a turn in which each action has run once."""
     actions, used, begun = system.actions(), system.processor_seconds(), time.monotonic()
 
@@ -80,7 +82,7 @@ async def load(system: System, seconds: float) -> tuple[float, float]:
         count = 0
         async with client(port) as post:
             while not count or time.monotonic() < begun + seconds:
-                expect("the result of a workflow", await post(f"/flows/flow-{next(KEYS)}/run"), sum(range(STEPS + 1)))
+                expect("the result of a workflow", await post(f"/flows/flow-{next(KEYS)}/run{query}"), sum(range(STEPS + 1)))
                 count += 1
         return count
 
@@ -90,9 +92,27 @@ async def load(system: System, seconds: float) -> tuple[float, float]:
     if actions > STEPS * count and system.spare_turns:
         print(f"{actions - STEPS * count} actions ran again; repeating the turn", file=sys.stderr)
         system.spare_turns -= 1
-        return await load(system, seconds)
+        return await load(system, seconds, query)
     expect("the number of actions", actions, STEPS * count)
     return elapsed / count, used / count
+
+
+def warm_up(system: System, is_quick: bool, *queries: str) -> None:
+    await_ready(system)
+    while system.actions() < STEPS * WARM_UP and not is_quick:
+        for query in queries:
+            asyncio.run(load(system, TURN, query))
+
+
+def compare_marks(funk: Path, language: str, program: Command, is_quick: bool) -> Row:
+    """In alternating turns on one cluster."""
+    queries = "", "?job=marked"
+    with running_funk(funk, program) as system:
+        warm_up(system, is_quick, *queries)
+        turns = [[asyncio.run(load(system, TURN, query)) for query in queries] for _ in range(1 if is_quick else TURNS)]
+    (ours, our_use), (theirs, their_use) = (map(statistics.median, zip(*side)) for side in zip(*turns))
+    note = f"; processor time for each: {our_use * 1e3:.1f} ms and {their_use * 1e3:.1f} ms"
+    return Row(f"workflows of five steps without marks, from {language}", "with marks", ours, theirs, note)
 
 
 def compare(funk: Path, language: str, program: Command, rival: str, running_rival: AbstractContextManager[System], is_quick: bool) -> Row:
@@ -100,8 +120,8 @@ def compare(funk: Path, language: str, program: Command, rival: str, running_riv
     medians = []
     for running in running_funk(funk, program), running_rival:
         with running as system:
-            await_ready(system)
-            _, *turns = (asyncio.run(load(system, seconds)) for seconds in ([1, 1] if is_quick else [WARM_UP, *[TURN] * TURNS]))
+            warm_up(system, is_quick, "")
+            turns = [asyncio.run(load(system, seconds)) for seconds in ([1] if is_quick else [TURN] * TURNS)]
             medians.append([statistics.median(figures) for figures in zip(*turns)])
     (ours, our_use), (theirs, their_use) = medians
     note = f"; processor time for each: {our_use * 1e3:.1f} ms and {their_use * 1e3:.1f} ms"
@@ -138,6 +158,8 @@ def replay(funk: Path, language: str, program: Command, is_quick: bool) -> Row:
 ROWS: dict[str, Callable[[Path, bool], Row]] = {
     "dbos": lambda funk, is_quick: compare(funk, "Python", python("on_funk.py"), "DBOS on PostgreSQL", running_dbos(), is_quick),
     "restate": lambda funk, is_quick: compare(funk, "Node", node("on_funk.mjs"), "Restate on three nodes", running_restate(), is_quick),
+    "marks-python": lambda funk, is_quick: compare_marks(funk, "Python", python("on_funk.py"), is_quick),
+    "marks-node": lambda funk, is_quick: compare_marks(funk, "Node", node("on_funk.mjs"), is_quick),
     "wake-python": lambda funk, is_quick: replay(funk, "Python", python("on_funk.py"), is_quick),
     "wake-node": lambda funk, is_quick: replay(funk, "Node", node("on_funk.mjs"), is_quick),
 }
@@ -146,7 +168,7 @@ ROWS: dict[str, Callable[[Path, bool], Row]] = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("funk", type=Path, help="the program to measure")
-    parser.add_argument("rows", nargs="+", choices=list(ROWS), help="each takes about a minute")
+    parser.add_argument("rows", nargs="+", choices=list(ROWS), help="each takes one to three minutes")
     parser.add_argument("--quick", action="store_true", help="only check that everything runs")
     parser.add_argument("--json", action="store_true", help="print an object for each row")
     arguments = parser.parse_args()
