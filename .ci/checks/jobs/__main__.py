@@ -93,7 +93,7 @@ def main() -> None:
     parser.add_argument("--pinned", type=absolute, default=PINNED, metavar="FILE", help="another file of pinned scenarios")
     parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="runs only these pinned scenarios")
     parser.add_argument("--no-shrinking", action="store_true", help="prints all failures as they are")
-    parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job may take to come to rest")
+    parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job that is not at rest may do nothing")
     parser.add_argument("--moves", action="store_true", help="for Rust: has only planned moves, which must repeat no try")
     parser.add_argument("--chaos", action="store_true", help="for an SDK: kills single nodes and deploys by a rolling restart, in place of one outage")
     parser.add_argument("--released-sdk", action="store_true", help="uses the SDK of the last release throughout; it needs one of the next two flags")

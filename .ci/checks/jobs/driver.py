@@ -1,6 +1,6 @@
 """Plays many scenarios on one cluster, each with its own key, and has the model judge them.
 
-Time decides only when an order is sent. The one exception is a job that is not at rest after `patience`.
+Time decides only when an order is sent. The one exception is a job that is not at rest, and has logged nothing for `patience`.
 """
 
 import json
@@ -17,6 +17,8 @@ from .steps import Steps
 MAX_ACTIVE = 24
 # In seconds: after how long without an event the driver asks whether a job is at rest. It doubles while nothing happens.
 QUIET = 0.15
+# A job that logs so many events between two orders is retried without end.
+MAX_EVENTS = 600
 PRINTED_EVENTS = 150
 
 
@@ -101,11 +103,13 @@ class Play:
                 target.release(self.held.pop())
             now = target.now()
             calm_since = now if target.is_disturbing() else calm_since
-            is_overdue = now > calm_since + self.rules.patience
+            is_overdue = now > max(calm_since, self.active_at) + self.rules.patience
+            require(len(self.events) < count + MAX_EVENTS, "progress", f"the job is not at rest after {MAX_EVENTS} events")
             if is_overdue or now > max(self.active_at, asked_at) + max(QUIET, asked_at - self.active_at):
                 yield from self.send([])
                 asked_at = target.now()
-                require(self.resting or not is_overdue, "progress", f"the job is not at rest after {self.rules.patience:g} s without faults")
+                is_stuck = is_overdue and self.active_at < now and not self.resting
+                require(not is_stuck, "progress", f"the job is not at rest, and has done nothing for {self.rules.patience:g} s without faults")
             else:
                 yield
 

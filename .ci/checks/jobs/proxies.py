@@ -68,7 +68,8 @@ def software(funk: Path, language: str, commit: str | None, program: Path | None
         if commit:
             sdk = _exported(commit) / "sdk/typescript"
             if not (sdk / "dist/index.js").exists():
-                run(typescript.install() / ".bin/tsc", "--project", sdk, "--noCheck")
+                modules = typescript.install()
+                run(modules / ".bin/tsc", "--project", sdk, "--noCheck", "--typeRoots", modules / "@types")
         else:
             copy = typescript.Copy(typescript.TOOLS / "jobs")
             copy.build()
