@@ -144,8 +144,7 @@ class Generator:
         return {} if when is None else {"when": when}
 
     def scenario(self) -> Json:
-        kinds = {"plain": 1, "compensated": 2} | ({} if self.api is Api.UPGRADE else {"strict": 1, "complete": 3})
-        kinds |= {"unmarked": 2} if self.api is Api.CURRENT else {}
+        kinds = {"plain": 1, "compensated": 2} | ({"strict": 1, "complete": 3, "unmarked": 2} if self.api is Api.CURRENT else {})
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
         if not KINDS[scenario["kind"]].marks_steps:
             # Only a step without options can omit its mark.
