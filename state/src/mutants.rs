@@ -237,6 +237,8 @@ funk::declare_mutants! {
     CopyTakesArchive = "copy-takes-archive",
     /// A cluster with an old copy of the store continues an archive (rule A6).
     StaleStoreKeepsArchive = "stale-store-keeps-archive",
+    /// A new cluster on a dump of the database continues the archive (rule A6).
+    DumpTakesArchive = "dump-takes-archive",
     /// A cluster continues its archive although it has changed to an empty store (rule A6).
     EmptyStoreKeepsArchive = "empty-store-keeps-archive",
     /// A chain continues after the clock has gone back (rule A8).

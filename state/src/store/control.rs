@@ -49,6 +49,11 @@ pub trait Control: super::feed::FeedStore {
     /// The first `limit` positions that follow `after`, without those of [`SHARD`].
     fn positions(&self, after: Position, limit: usize) -> Pending<'_, Vec<Position>>;
 
+    /// Tells this database from a dump of it that was loaded elsewhere. `None` if the store cannot.
+    fn fingerprint(&self) -> Pending<'_, Option<u64>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// It has everything that was acknowledged before the call.
     fn snapshot(&self) -> Pending<'_, Box<dyn Snapshot>>;
 }

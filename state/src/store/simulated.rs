@@ -90,6 +90,8 @@ impl Snapshot for View {
 #[derive(Default)]
 struct Shared {
     content: Content,
+    /// How many backups lie between the first store and this one.
+    generation: u64,
     faults: StoreFaults,
     requests: u64,
     loads: u64,
@@ -135,6 +137,7 @@ impl SimulatedStore {
     /// Returns a separate store with a copy of the present content.
     pub fn backup(&self) -> Self {
         let backup = Self::default();
+        lock(&backup.shared).generation = lock(&self.shared).generation + 1;
         backup.restore(self);
         backup
     }
@@ -308,6 +311,11 @@ impl FeedStore for SimulatedStore {
 }
 
 impl Control for SimulatedStore {
+    fn fingerprint(&self) -> Pending<'_, Option<u64>> {
+        let generation = lock(&self.shared).generation;
+        Box::pin(std::future::ready(Ok(Some(generation))))
+    }
+
     fn prepare<'a>(&'a self, cluster: &'a str, shards: u32, _: bool) -> Pending<'a, ()> {
         self.open(cluster, shards)
     }

@@ -63,6 +63,8 @@ pub(crate) struct Identity {
     /// The stored positions of all readers.
     pub(crate) positions: Vec<Point>,
     pub(crate) has_rows: bool,
+    /// The fingerprint of the store, if it has one.
+    pub(crate) store: Option<u64>,
 }
 
 /// A handler of changes whose last page has failed.

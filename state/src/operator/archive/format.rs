@@ -182,7 +182,15 @@ impl Content for Vec<Row> {
     type Prefix = ();
 }
 
-impl Content for ClusterId {
+/// Whose a timeline is (rule A6).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Label {
+    pub(super) cluster: ClusterId,
+    /// The fingerprint of its store.
+    pub(super) store: Option<u64>,
+}
+
+impl Content for Label {
     type Prefix = Self;
 }
 
@@ -231,7 +239,7 @@ pub(crate) fn reencode(content: &[u8]) -> Option<Bytes> {
     Some(match name.split_once('/')?.0 {
         SEGMENTS => encode(&(name, open::<Segment>(name, &object).ok()?)),
         PARTS => encode(&(name, open::<Vec<Row>>(name, &object).ok()?)),
-        CLUSTERS => encode(&(name, open::<ClusterId>(name, &object).ok()?)),
+        CLUSTERS => encode(&(name, open::<Label>(name, &object).ok()?)),
         _ => encode(&(
             Base::parse(name)?.name(),
             open::<Manifest>(name, &object).ok()?,
@@ -291,9 +299,13 @@ mod tests {
         let segment = Segment { header, commits };
         assert_eq!(encode(&segment), golden(b"\x01\x02\x05\x04\x06\x01c"));
 
-        let labelled = wrap(b"\x0aclusters/2\xac\x02");
-        assert_eq!(seal(&label(2), &ClusterId(300)), labelled);
-        assert_eq!(open(&label(2), &labelled).ok(), Some(ClusterId(300)));
+        let labelled = wrap(b"\x0aclusters/2\xac\x02\x01\x07");
+        let (cluster, store) = (ClusterId(300), Some(7));
+        assert_eq!(seal(&label(2), &Label { cluster, store }), labelled);
+        assert_eq!(
+            open(&label(2), &labelled).ok(),
+            Some(Label { cluster, store })
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use funk::runtime::Environment;
 
 use super::archiver::TAKEOVER_TIMEOUT;
 use super::clock::start_ms;
-use super::format::{self, Base, Header, Manifest, SEGMENTS, Segment, label, numbered};
+use super::format::{self, Base, Header, Label, Manifest, SEGMENTS, Segment, label, numbered};
 use super::{Archive, ArchiveError, Result, intact};
 use crate::api::client::EntityClient;
 use crate::internal::feed::{self, Head, Point};
@@ -46,6 +46,10 @@ impl Archive {
 
     /// The cluster that has had a timeline. `None` if its label is damaged, or if release 0.1.3 has archived it.
     pub(super) async fn cluster_of(&self, timeline: u64) -> Result<Option<ClusterId>> {
+        Ok(self.label_of(timeline).await?.map(|label| label.cluster))
+    }
+
+    async fn label_of(&self, timeline: u64) -> Result<Option<Label>> {
         Ok(intact(self.read(&label(timeline)).await)?.ok())
     }
 
@@ -54,7 +58,8 @@ impl Archive {
         if let Some(identity) = feed::identity(client).await?
             && let Some(name) = identity.timeline.map(label)
         {
-            let object = format::seal(&name, &identity.cluster);
+            let (cluster, store) = (identity.cluster, identity.store);
+            let object = format::seal(&name, &Label { cluster, store });
             self.create(&name, object).await?;
         }
         Ok(())
@@ -74,10 +79,17 @@ impl Archive {
             position.timeline == timeline
                 && (*position >= newest.start || mutated(Mutant::StaleStoreKeepsArchive))
         };
-        if identity.timeline == Some(timeline) || identity.positions.iter().any(is_current) {
+        if identity.timeline == Some(timeline) {
             return Ok(true);
         }
-        if self.cluster_of(timeline).await? != Some(identity.cluster) {
+        let label = self.label_of(timeline).await?;
+        let stores = label.and_then(|label| label.store).zip(identity.store);
+        let is_dump =
+            stores.is_some_and(|(first, own)| first != own) && !mutated(Mutant::DumpTakesArchive);
+        if !is_dump && identity.positions.iter().any(is_current) {
+            return Ok(true);
+        }
+        if label.map(|label| label.cluster) != Some(identity.cluster) {
             return Ok(mutated(Mutant::CopyTakesArchive));
         }
         let is_blank = identity.positions.is_empty() && !identity.has_rows;

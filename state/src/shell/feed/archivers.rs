@@ -22,12 +22,14 @@ impl Feed {
         let readers = self.stored_readers().await?.into_values();
         let first = self.gateway.control()?.positions(START, 2);
         let first = self.ask(first).await?;
+        let store = self.ask(self.gateway.control()?.fingerprint()).await?;
         Ok(Identity {
             cluster: cluster.ok_or_else(|| unavailable("the node has not joined a cluster"))?,
             timeline: self.custody.timeline().map(|timeline| timeline.id),
             positions: readers.map(|reader| reader.position.point).collect(),
             // A program declares its indexes as soon as it starts.
             has_rows: first.iter().any(|(_, key)| *key != CATALOG_KEY.0),
+            store,
         })
     }
 

@@ -1,4 +1,4 @@
-//! The feed in a real database (rules H1, H2, H11 and H12).
+//! The feed in a real database (rules H1, H2, H11, H12 and A6).
 
 use funk::Cluster;
 use funk::transport::memory::MemoryNetwork;
@@ -236,4 +236,28 @@ async fn h12_a_long_snapshot_does_not_make_a_reader_scan_old_records() {
     let rows = rows_read().await - before;
     assert!((8..OLD_ROWS).contains(&rows), "{rows}");
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a6_other_tables_have_another_fingerprint() {
+    let Some(postgres) = started() else { return };
+    let admin = Session::new(&postgres.url()).await;
+    admin.run("CREATE SCHEMA staging").await;
+    let mut found = Vec::new();
+    for schema in ["public", "public", "staging"] {
+        let store = open(&format!("{}?schema={schema}", postgres.url()))
+            .await
+            .unwrap();
+        claim(&store, 1).await.unwrap();
+        found.push(
+            store
+                .control()
+                .unwrap()
+                .fingerprint()
+                .await
+                .unwrap()
+                .unwrap(),
+        );
+    }
+    assert!(found[0] == found[1] && found[0] != found[2], "{found:?}");
 }

@@ -95,10 +95,15 @@ fn a6_a_new_cluster_continues_the_archive_only_with_the_current_store() {
         archiver.abort();
         world.stop_all().await;
 
-        let mut copy = world.another(1, Some(dump)).await;
-        copy.increment("a").await;
-        bucket.assert_refuses(&copy).await;
-        copy.stop_all().await;
+        // A stale snapshot looks like the same database, and a current dump does not.
+        let snapshot = SimulatedStore::default();
+        snapshot.restore(&dump);
+        for (number, other) in [(1, snapshot), (3, store.backup())] {
+            let mut copy = world.another(number, Some(other)).await;
+            copy.increment("a").await;
+            bucket.assert_refuses(&copy).await;
+            copy.stop_all().await;
+        }
 
         // Nodes without data directories come back like this.
         let successor = world.another(2, Some(store)).await;
