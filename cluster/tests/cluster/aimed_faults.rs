@@ -63,8 +63,13 @@ fn a_fault_before_a_commit_repeats_that_handler_alone() {
             "request timer message message step",
         ),
         (
-            "move at after-action step k/pay/charge #1",
+            "kill at after-action step k/pay/charge #1",
             "request timer message step step",
+        ),
+        // A planned move lets the step finish (rule W17).
+        (
+            "move at after-action step k/pay/charge #1",
+            "request timer message step",
         ),
         (
             "kill at after-action step k/pay/charge #2",

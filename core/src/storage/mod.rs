@@ -18,6 +18,7 @@ pub use crate::wal::Durability;
 pub use crate::wal::StorageError;
 use crate::wal::disk::Disk;
 use crate::wal::files::{Files, Lock};
+pub(crate) use crate::wal::private;
 use crate::wal::sim_disk::SimDisk;
 
 /// Where a node keeps its log: in memory or in a directory. Cheap to clone.
@@ -177,7 +178,7 @@ impl Storage {
         node: &NodeId,
     ) -> Opened {
         if let Medium::Files(Location::Dir(dir)) = self.medium.clone() {
-            let is_exposed = move || wal::private::is_exposed(&dir).then_some(dir);
+            let is_exposed = move || private::is_exposed(&dir).then_some(dir);
             if let Some(Some(dir)) = environment.blocking(is_exposed).await {
                 tracing::warn!(%node, dir = %dir.display(), "all users of this machine can read the data directory; make it private with `chmod 700`");
             }

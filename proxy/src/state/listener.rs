@@ -149,7 +149,7 @@ async fn respond(
         return gone();
     }
     if parts.method == Method::GET && path == "/due" {
-        let due = Box::pin(waits::due(&session, query)).await;
+        let due = Box::pin(super::due::due(&session, query)).await;
         return due.map_or_else(failure, Reply::into_response);
     }
     let is_submit = is_post && path == "/submit";

@@ -33,6 +33,7 @@ mod changes;
 mod closing;
 mod collections;
 mod detached;
+mod due;
 mod fault;
 mod find;
 pub(crate) mod fuzzing;

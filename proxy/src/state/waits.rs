@@ -1,20 +1,18 @@
-//! What the program can wait for beside its transaction: the commit of its response, the end of a job, and what is pending in its own job.
+//! What the program can wait for beside its transaction: the commit of its response, and the end of a job.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use funk::runtime::Environment;
-use funk_state::internal::blob::{Due, job_outcome};
+use funk_state::internal::blob::job_outcome;
 use funk_state::{EntityClient, JobOutcome};
 use serde_json::json;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::fault::Fault;
-use super::operation::Operation;
 use super::query::{Query, duration, name};
 use super::reply::{Reply, with_body};
-use super::urls::{Call, call};
 
 /// How long the outcome of a commit is kept for the program.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,24 +80,4 @@ pub(super) async fn job_result(client: &EntityClient, query: &str) -> Result<Rep
         _ => json!({"state": "running"}),
     };
     Ok(Reply::Json(outcome.to_string()))
-}
-
-/// `GET URL/due`: what is pending in the session's job and should ask again, as soon as there is any (rule W8).
-pub(super) async fn due(session: &mpsc::Sender<Call>, query: &str) -> Result<Reply, Fault> {
-    let mut query = Query::new(query)?;
-    let timeout = timeout(&mut query)?;
-    query.end()?;
-    let reply = call(session, Operation::AwaitingDue).await;
-    let Reply::Attempt(Some(attempt)) = reply.ok_or_else(Fault::gone)?? else {
-        return Err(Fault::invalid("only a job has steps and waits"));
-    };
-    let environment = Environment::current();
-    let Due { wait, steps } = tokio::select! {
-        biased;
-        () = session.closed() => return Err(Fault::gone()),
-        due = environment.timeout(timeout, attempt.next_due()) => due.unwrap_or_default(),
-    };
-    Ok(Reply::Json(
-        json!({"wait": wait, "steps": steps}).to_string(),
-    ))
 }

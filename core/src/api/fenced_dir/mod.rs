@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::oneshot;
 
 use crate::runtime::Environment;
+use crate::storage::private;
 use crate::types::ids::Epoch;
-use crate::wal::private;
 
 mod fence;
 mod mount;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use crate::api::cluster::Cluster;
 use crate::api::guard::ShardGuard;
+use crate::api::service::OwnedShard;
 use crate::node::extension::{Extension, Watched, Worked};
 use crate::node::routing::open_extension_stream;
 use crate::node::rpc::proposals;
@@ -24,6 +25,7 @@ use crate::types::events::MemberState;
 use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
 use crate::types::register::{self, Register};
+use crate::types::time::Time;
 use crate::types::versions::since;
 use crate::wire::encode;
 
@@ -189,7 +191,7 @@ impl Cluster {
     /// When the latest preparation of a planned move of this shard ends, or has ended (rule T1).
     ///
     /// The owner learns of a move when the next owner asks for the bulk. So this needs a service that transfers state.
-    pub fn departure(&self, owned: crate::OwnedShard) -> Option<crate::time::Time> {
+    pub fn departure(&self, owned: OwnedShard) -> Option<Time> {
         self.node().moves.departure(owned)
     }
 

@@ -68,14 +68,16 @@ pub(super) fn paged_row(row: &tokio_postgres::Row) -> Result<Row, StoreError> {
 }
 
 /// A dump gets other values. A physical replica keeps them, so a failover changes nothing.
+/// The limit is a parameter, because a statement without one returns no rows.
 const FINGERPRINT: &str = "SELECT concat_ws(' ', system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), tableoid)
-    FROM pg_control_system(), (SELECT tableoid FROM {schema}.funk_fence LIMIT 1) AS fence";
+    FROM pg_control_system(), (SELECT tableoid FROM {schema}.funk_fence LIMIT $1) AS fence";
 
 impl Control for PostgresStore {
     fn fingerprint(&self) -> Pending<'_, Option<u64>> {
         Box::pin(async move {
             // A role may lack the right to call that function.
-            let rows = self.query(FINGERPRINT, &[]).await.unwrap_or_default();
+            let rows = self.query(FINGERPRINT, &[(&1_i64, Type::INT8)]).await;
+            let rows = rows.unwrap_or_default();
             let text = rows.first().map(|row| column::<&str>(row, 0)).transpose()?;
             Ok(text.map(|text| xxhash_rust::xxh3::xxh3_64(text.as_bytes())))
         })

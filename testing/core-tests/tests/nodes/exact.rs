@@ -282,9 +282,10 @@ fn whoever_waits_for_a_shard_that_cannot_be_acquired_is_told_where_and_why() {
             };
             assert!(matches!(error, CallError::Deadline { .. }), "{error:?}");
             let error = error.to_string();
-            for part in ["\"broken\"", "the disk is full", "(n"] {
+            for part in ["\"broken\"", "the node's log", "(n"] {
                 assert!(error.contains(part), "through {through}: {error}");
             }
+            assert!(!error.contains("the disk is full"), "{error}");
         }
     });
 }

@@ -79,10 +79,10 @@ fn errors(service: Acquire, network: Network) -> Vec<CallError> {
 }
 
 #[test]
-fn c10_a_call_for_a_shard_whose_hook_fails_is_retryable_and_has_the_reason() {
+fn c10_a_call_for_a_shard_whose_hook_fails_is_retryable_and_names_the_hook() {
     for error in errors(Acquire::Fails, Network::Quic) {
         assert!(
-            error.is_retryable() && error.to_string().contains("the database is down"),
+            error.is_retryable() && error.to_string().contains("`acquire` of service"),
             "{error}"
         );
     }

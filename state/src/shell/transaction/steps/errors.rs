@@ -1,26 +1,19 @@
 //! Stores the errors and tries of steps, and whatever else an attempt has only noted (rules W6, W7 and W16).
 
+use super::error_rows::ROWS_PER_COMMIT;
 use super::{Steps, json, parse};
 use crate::engine::jobs::tries::Plan;
 use crate::format::record::State;
 use crate::format::steps::{
-    BEGUN, Begun, FINAL, StoredError, VERSION, begun_row, error_row, error_rows, map_of,
+    BEGUN, Begun, FINAL, StoredError, VERSION, begun_row, error_row, map_of,
 };
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::{Attempt, check_name};
-use crate::types::error::Error;
+use crate::types::error::{Error, ErrorKind};
 use crate::types::items::Items;
 use crate::types::limits::{MAX_RACE_SOURCES, MAX_STEP_ERROR_BYTES, MAX_STEPS};
 use crate::types::retry::shortened;
-
-/// So many rows of a job can be changed in one commit.
-const ROWS_PER_COMMIT: usize = 512;
-
-fn errors_from(step: &str, number: u32) -> Items {
-    Items::prefix(error_rows(step)).from(error_row(step, number))
-}
 
 impl Reader<'_> {
     /// A step that has failed, and waits for its retry.
@@ -44,46 +37,6 @@ impl Reader<'_> {
 }
 
 impl Steps<'_> {
-    /// The stored error that the next use of a step yields.
-    pub(super) async fn stored_error(
-        &self,
-        attempt: &Attempt,
-        step: &str,
-    ) -> Result<Option<StoredError>, Error> {
-        if lock(&attempt.stored).lacks(&error_rows(step)) {
-            return Ok(None);
-        }
-        let number = attempt.read(|state| state.errors.count(step));
-        self.error_from(&attempt.name, step, number).await
-    }
-
-    async fn error_from(
-        &self,
-        job: &str,
-        step: &str,
-        number: u32,
-    ) -> Result<Option<StoredError>, Error> {
-        let items = errors_from(step, number);
-        let rows = self.view().items(&map_of(job), &items, 1).await?;
-        rows.first()
-            .map(|(_, row)| parse(State::of_row(row)?))
-            .transpose()
-    }
-
-    /// Deletes the errors of a step from this number on.
-    pub(super) async fn remove_errors(
-        &mut self,
-        job: &str,
-        step: &str,
-        number: u32,
-    ) -> Result<(), Error> {
-        let (map, items) = (map_of(job), errors_from(step, number));
-        for (item, _) in self.view().items(&map, &items, ROWS_PER_COMMIT).await? {
-            self.writer.put(&map, &item, None);
-        }
-        Ok(())
-    }
-
     /// The job continues, so this stores what its attempt has noted: the errors of all steps but the one that it retries, their tries, and the version.
     ///
     /// Call it at most once in a transaction, because a note counts as stored when its row is found.
@@ -209,7 +162,7 @@ impl Steps<'_> {
         for (step, number) in attempt.read(|state| state.errors.unhandled()) {
             let error = self.error_from(job, &step, number).await;
             let error = error.or_else(|error| match error.kind() {
-                crate::ErrorKind::Unreadable => Ok(None),
+                ErrorKind::Unreadable => Ok(None),
                 _ => Err(error),
             })?;
             if let Some(error) = error.filter(|error| error.is_final && attempt.failure.is_none()) {

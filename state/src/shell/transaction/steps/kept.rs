@@ -84,7 +84,6 @@ impl Steps<'_> {
             step: view.job_json(job, EXHAUSTED).await?.flatten(),
             reason: view.failure(job).await?.unwrap_or_default(),
         };
-        self.make_room_to_keep().await?;
         self.put(job, KEPT, json(&kept))?;
         self.remove(job, KEEP);
         self.writer.content.edit_head(|head| {
@@ -94,17 +93,6 @@ impl Steps<'_> {
         });
         self.writer.note_kept(job, kept);
         Ok(())
-    }
-
-    async fn make_room_to_keep(&mut self) -> Result<(), Error> {
-        let all = &self.writer.content.head().kept;
-        let oldest = all.iter().min_by_key(|(_, kept)| kept.failed_ms);
-        let Some((job, _)) = oldest.filter(|_| all.len() >= MAX_JOBS) else {
-            return Ok(());
-        };
-        let (job, node) = (job.clone(), self.writer.records.node.name());
-        tracing::warn!(%node, entity = %self.writer.key, job, "an entity keeps too many failed jobs; the oldest is discarded");
-        self.end_job(&job).await
     }
 
     /// Lets a kept job run again, without what has ended it.

@@ -1,7 +1,7 @@
 //! The changes of a job's name, id and map that need no read (rules W5 and E19).
 
 use super::{FEATURE, json};
-use crate::format::steps::{RETRY, SHARED_MAP, Wait, kept_map_of, map_of};
+use crate::format::steps::{RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::changes::JobChange;
@@ -44,6 +44,11 @@ impl Writer<'_> {
         if self.content.head().maps.contains_key(SHARED_MAP) {
             self.put(SHARED_MAP, item.as_bytes(), None);
         }
+    }
+
+    pub(super) fn remove_outcome(&mut self, job: &str) {
+        self.remove_shared(&result_row(job));
+        self.remove_shared(&failure_row(job));
     }
 
     /// Removes a job with its steps and its wait.

@@ -3,20 +3,24 @@
 //! | module | job |
 //! | --- | --- |
 //! | [`lifecycle`] | changes a job's name, id and map |
+//! | [`mailboxes`] | reads, writes and releases mailboxes |
+//! | [`error_rows`] | reads and deletes stored errors |
 //! | [`orders`] | starts, ends and aborts jobs, by the table of states |
 //! | [`kept`] | keeps failed jobs, and resumes them |
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
-//! | [`permits`] | lets a job begin a step by itself |
+//! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`results`] | begins and finishes steps |
 //! | [`signals`] | the signals and events that a job has yet to consume |
 //! | [`unread`] | those that it has left |
 //! | [`waits`] | waits, sleeps and races |
 
+mod error_rows;
 mod errors;
 mod kept;
 mod lifecycle;
+mod mailboxes;
 mod orders;
 mod outcomes;
 pub(crate) mod permits;

@@ -10,6 +10,7 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::changes::JobChange;
 use crate::types::error::Error;
+use crate::types::limits::MAX_JOBS;
 use crate::types::retry::{RetryPolicy, shortened};
 
 impl Steps<'_> {
@@ -136,7 +137,10 @@ impl Steps<'_> {
                     self.put_mailbox(job, mailbox)?;
                 }
             }
-            Action::Keep => self.keep_job(job).await?,
+            Action::Keep => {
+                self.make_room_to_keep().await?;
+                self.keep_job(job).await?;
+            }
             Action::Resume => self.restore_job(job).await?,
             Action::Compensate => unreachable!("`fail_job` has the reason"),
         }
@@ -144,7 +148,7 @@ impl Steps<'_> {
     }
 
     /// Removes a job or its kept steps (rule W5), and its successor. Their unread signals are left to the program.
-    pub(super) async fn end_job(&mut self, job: &str) -> Result<(), Error> {
+    async fn end_job(&mut self, job: &str) -> Result<(), Error> {
         if let Some(mailbox) = self.view().mailbox(job).await? {
             self.put_shared(mailbox_row(job), None)?;
             self.release_mailbox(job, &mailbox)?;
@@ -157,6 +161,17 @@ impl Steps<'_> {
         self.writer.remove_job(job);
         self.writer.discard_kept(job);
         Ok(())
+    }
+
+    async fn make_room_to_keep(&mut self) -> Result<(), Error> {
+        let all = &self.writer.content.head().kept;
+        let oldest = all.iter().min_by_key(|(_, kept)| kept.failed_ms);
+        let Some((job, _)) = oldest.filter(|_| all.len() >= MAX_JOBS) else {
+            return Ok(());
+        };
+        let (job, node) = (job.clone(), self.writer.records.node.name());
+        tracing::warn!(%node, entity = %self.writer.key, job, "an entity keeps too many failed jobs; the oldest is discarded");
+        self.end_job(&job).await
     }
 
     async fn drop_successor(&mut self, job: &str) -> Result<(), Error> {

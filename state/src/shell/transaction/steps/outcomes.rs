@@ -3,7 +3,7 @@
 use super::{Steps, json, parse};
 use crate::format::record::State;
 use crate::format::steps::{ENDED, SHARED_MAP, failure_row, result_row};
-use crate::shell::transaction::access::{Reader, Writer, check_row};
+use crate::shell::transaction::access::{Reader, check_row};
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::limits::MAX_JOB_OUTCOMES;
@@ -21,13 +21,6 @@ impl Reader<'_> {
         }
         let result = self.one_row(SHARED_MAP, &result_row(job)).await?;
         Ok(result.map_or(JobOutcome::NoResult, JobOutcome::Succeeded))
-    }
-}
-
-impl Writer<'_> {
-    pub(super) fn remove_outcome(&mut self, job: &str) {
-        self.remove_shared(&result_row(job));
-        self.remove_shared(&failure_row(job));
     }
 }
 

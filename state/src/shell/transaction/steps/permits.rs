@@ -1,11 +1,11 @@
-//! Lets a job that needs no marks begin its next step by itself (rule W18).
+//! Derives the ids of steps, and lets a job that needs no marks begin its next step by itself (rules W1 and W18).
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::{Steps, text};
 use crate::format::record::RecordKey;
-use crate::format::steps::UNMARKED;
+use crate::format::steps::{SEED, UNMARKED};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
@@ -63,6 +63,19 @@ impl Steps<'_> {
         }
         let seed = self.seed(attempt).await?;
         Ok(Some(IdPrefix::new(self.writer.key, &seed)))
+    }
+
+    /// A new seed is not remembered, because its transaction may fail.
+    pub(super) async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
+        if let Some(seed) = lock(&attempt.stored).seed.clone() {
+            return Ok(seed);
+        }
+        if let Some(seed) = self.get(&attempt.name, SEED).await? {
+            return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
+        }
+        let seed = text(format!("{:016x}", attempt.id.0));
+        self.put(&attempt.name, SEED, seed.clone())?;
+        Ok(seed.data)
     }
 
     pub(super) async fn is_unmarked(&self, job: &str) -> Result<bool, Error> {

@@ -3,10 +3,9 @@
 use bytes::Bytes;
 
 use super::permits::IdPrefix;
-use super::{FEATURE, Steps, json, parse, text};
+use super::{FEATURE, Steps, json, parse};
 use crate::format::record::State;
 use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
 use crate::shell::transaction::access::check_row;
@@ -126,19 +125,6 @@ impl Steps<'_> {
             seed.extend(resumed.data);
         }
         Ok(IdPrefix::new(self.writer.key, &seed).step_id(name))
-    }
-
-    /// A new seed is not remembered, because its transaction may fail.
-    pub(super) async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
-        if let Some(seed) = lock(&attempt.stored).seed.clone() {
-            return Ok(seed);
-        }
-        if let Some(seed) = self.get(&attempt.name, SEED).await? {
-            return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
-        }
-        let seed = text(format!("{:016x}", attempt.id.0));
-        self.put(&attempt.name, SEED, seed.clone())?;
-        Ok(seed.data)
     }
 
     /// Records the result of a step, unless this transaction has ended the job.

@@ -1,27 +1,13 @@
 //! The signals and events that a job has yet to consume (rules W2, W9 and W16).
 
-use bytes::Bytes;
-
-use super::{FEATURE, Steps, json, parse};
+use super::{FEATURE, Steps};
 use crate::engine::jobs::lifecycle::{Phase, Recipient};
 use crate::format::record::State;
-use crate::format::steps::{
-    Deadline, IDLE, IfUnread, Mailbox, SHARED_MAP, Source, Successor, mailbox_row, parse_unread,
-    signal_row, successor_row, wait_row,
-};
+use crate::format::steps::{Deadline, IDLE, IfUnread, Mailbox, Source, signal_row, wait_row};
 use crate::mutants::{Mutant, mutated};
-use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::check_name;
 use crate::types::error::Error;
-use crate::types::items::Items;
 use crate::types::limits::MAX_UNREAD_SIGNALS;
-
-/// A signal or an event in a job's mailbox.
-pub(crate) struct Unread {
-    pub(super) source: Source,
-    pub(super) value: State,
-    item: Bytes,
-}
 
 /// A signal or an event that is being sent.
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -35,78 +21,7 @@ pub struct Signal<T> {
     pub if_unread: Option<IfUnread>,
 }
 
-impl Reader<'_> {
-    pub(super) async fn mailbox(&self, job: &str) -> Result<Option<Mailbox>, Error> {
-        let row = self.one_row(SHARED_MAP, &mailbox_row(job)).await?;
-        row.map(parse).transpose()
-    }
-
-    /// The signal or event that has arrived first among these.
-    pub(crate) async fn first_unread(
-        &self,
-        job: &str,
-        sources: &[Source],
-    ) -> Result<Option<Unread>, Error> {
-        if sources.is_empty() {
-            return Ok(None);
-        }
-        match self.mailbox(job).await? {
-            Some(mailbox) => self.first_in(job, &mailbox, sources).await,
-            None => Ok(None),
-        }
-    }
-
-    async fn first_in(
-        &self,
-        job: &str,
-        mailbox: &Mailbox,
-        sources: &[Source],
-    ) -> Result<Option<Unread>, Error> {
-        let mut first: Option<Unread> = None;
-        for source in sources {
-            let items = Items::prefix(mailbox.rows_of(job, source));
-            if let Some((item, row)) = self.items(SHARED_MAP, &items, 1).await?.pop()
-                && first
-                    .as_ref()
-                    .is_none_or(|first| parse_unread(job, &item) < parse_unread(job, &first.item))
-            {
-                first = Some(Unread {
-                    source: source.clone(),
-                    value: State::of_row(&row)?,
-                    item,
-                });
-            }
-        }
-        Ok(first)
-    }
-}
-
 impl Steps<'_> {
-    pub(super) fn put_mailbox(&mut self, job: &str, mailbox: &Mailbox) -> Result<(), Error> {
-        self.put_shared(mailbox_row(job), Some(json(mailbox)))
-    }
-
-    pub(super) async fn successor(&self, job: &str) -> Result<Option<Successor>, Error> {
-        let row = self.view().one_row(SHARED_MAP, &successor_row(job)).await?;
-        row.map(parse).transpose()
-    }
-
-    pub(super) fn put_successor(&mut self, job: &str, successor: &Successor) -> Result<(), Error> {
-        self.put_shared(successor_row(job), Some(json(successor)))
-    }
-
-    pub(super) async fn remove_unread(&mut self, job: &str, unread: &Unread) -> Result<(), Error> {
-        let rest = self.view().mailbox(job).await?;
-        let rest = rest.filter(|mailbox| mailbox.len > 1).map(|mailbox| {
-            json(&Mailbox {
-                len: mailbox.len - 1,
-                ..mailbox
-            })
-        });
-        self.put_shared(mailbox_row(job), rest)?;
-        self.put_shared(&unread.item, None)
-    }
-
     async fn is_awaited(&self, job: &str, source: &Source) -> Result<bool, Error> {
         let Some(wait) = self.writer.content.head().waits.get(job) else {
             return Ok(false);

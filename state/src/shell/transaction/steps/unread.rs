@@ -1,62 +1,17 @@
 //! The signals and events that jobs have left unread (rules W9 and W15).
 
-use std::time::Duration;
-
-use super::{Steps, json, text};
+use super::Steps;
 use crate::engine::rows::Row;
-use crate::format::head::StoredMessage;
-use crate::format::job_notes::Left;
 use crate::format::keys::prefixed;
 use crate::format::record::State;
-use crate::format::steps::{
-    IfUnread, LEFT, Mailbox, SHARED_MAP, UNREAD_MESSAGE, parse_unread, unread_rows,
-};
-use crate::mutants::{Mutant, mutated};
+use crate::format::steps::{LEFT, Mailbox, SHARED_MAP, parse_unread, unread_rows};
 use crate::types::error::Error;
 use crate::types::items::Items;
-use crate::types::limits::MAX_JOBS;
 
 /// So many unread signals are taken at once.
 const SIGNALS_PER_PAGE: usize = 1_000;
 
 impl Steps<'_> {
-    /// No job will read this mailbox any more.
-    pub(super) fn release_mailbox(&mut self, job: &str, mailbox: &Mailbox) -> Result<(), Error> {
-        let records = self.writer.records;
-        if mailbox.len == 0
-            || !records.gateway.keeps_jobs()
-            || mutated(Mutant::UnreadSignalUnreported)
-        {
-            return Ok(());
-        }
-        let all = &self.writer.content.head().left;
-        let earlier = all.get(job).copied();
-        if earlier.is_some() || all.len() < MAX_JOBS {
-            let left = Left {
-                since_ms: earlier.map_or_else(|| records.node.now_ms(), |left| left.since_ms),
-                is_reported: earlier.is_some_and(|left| left.is_reported)
-                    || mailbox.if_unread == Some(IfUnread::Report),
-            };
-            self.put_shared([LEFT, job].concat(), Some(json(&left)))?;
-            self.writer
-                .content
-                .edit_head(|head| head.left.insert(job.to_owned(), left));
-        }
-        match mailbox.if_unread {
-            Some(IfUnread::HandBack) => self.hand_back(job),
-            Some(IfUnread::Report) | None => Ok(()),
-        }
-    }
-
-    fn hand_back(&mut self, job: &str) -> Result<(), Error> {
-        let message = StoredMessage {
-            name: UNREAD_MESSAGE.to_owned(),
-            body: text(job.to_owned()),
-        };
-        let entity = self.writer.key.clone();
-        self.writer.send_stored(entity, &message, Duration::ZERO)
-    }
-
     /// Removes and returns a page of the signals and events that jobs of this name have left, with their names.
     ///
     /// That includes those of a kept job. Those that wait for a running job are included only in its own transaction.
