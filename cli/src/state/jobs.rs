@@ -218,7 +218,7 @@ impl Filter {
         self.retain(items(async move {
             let present = entities.jobs_of(kind, key.to_owned()).await?;
             let (failed, unread) = match entities.ended_jobs_of(kind, key.to_owned()).await {
-                // A job of an entity that cannot be read says so itself. The caller checks the kind.
+                // If the entity is unreadable, the lines of its jobs have that error. The caller checks the kind.
                 Err(error) if !error.is_retryable() => Default::default(),
                 ended => ended?,
             };

@@ -247,7 +247,7 @@ impl<const KIND: u8> Attempt<KIND> {
             .world
             .count_run(format!("{} {}", self.scope, step.name));
         let mut effects = Vec::from_iter(step.tries[run.min(step.tries.len() - 1)].split(' '));
-        let how = effects.pop().expect("a plan has a last word");
+        let how = effects.pop().expect("a plan ends with its outcome");
         (token, effects, how)
     }
 

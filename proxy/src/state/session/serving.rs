@@ -86,7 +86,7 @@ impl Session {
                     self.grace_until = Some(self.environment.now() + DRAIN_GRACE);
                 }
                 () = or_never(until) => {
-                    // Rule W13: a try goes on, and takes the lock again when it needs it.
+                    // Rule W13: a try continues, and takes the lock again when it needs it.
                     if self.journals.is_held_by_try() {
                         tracing::warn!(
                             shard = %self.admission.entity.shard(),

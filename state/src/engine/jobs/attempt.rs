@@ -163,7 +163,7 @@ impl AttemptState {
         self.running.remove(step);
     }
 
-    /// A step yields an error to the job, which is stored if the job goes on.
+    /// A step yields an error to the job, which is stored if the job continues.
     pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) {
         self.note_permitted(step);
         if self.lose_race_to_error(step) {
