@@ -52,6 +52,7 @@
 //! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
 //! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
 //! | write a long process as plain code | [`Job::step`], [`Job::wait_for`], [`Entity::signal_job`] |
+//! | bound the calls to a provider, in the whole cluster | [`Limit`] |
 //! | copy all changes to another system | [`feed`] |
 //! | delete an entity after a while | [`Entity::expire_after`] |
 //! | change the state's type | [`Kind::version`], [`Kind::check_sample`] |
@@ -104,6 +105,7 @@ pub use operator::export::{Exported, ExportedTerm, FailingTimer};
 pub use operator::import;
 pub use operator::job_notes::{FailedJob, UnreadSignals};
 pub use operator::jobs::JobStatus;
+pub use operator::limits::{LimitStatus, LimitedStep};
 pub use operator::parts::{ExportedPart, ExportedRow, FailingMessage};
 pub use operator::rejected::RejectedMessage;
 pub use operator::repeats::ExportedRepeat;
@@ -117,6 +119,7 @@ pub use types::items::Items;
 pub use types::limits;
 pub use types::position::{Entry, Position, Start};
 pub use types::retry::{GiveUp, JobOutcome, Retry, RetryPolicy};
+pub use types::step_limit::{Limit, LimitNumbers, Rate};
 pub use types::term::{Term, ToTerm};
 
 /// No code of the application runs under these locks, so a panic cannot leave their data half changed.

@@ -195,6 +195,22 @@ funk::declare_mutants! {
     MoveCutsStepsOff = "move-cuts-steps-off",
     /// The handler of a failure is not told of steps that have run without a mark (rule W18).
     UnmarkedStepUnknown = "unmarked-step-unknown",
+    /// A try that a move has cut off runs again under its old ticket (rule W19).
+    TicketUsedTwice = "ticket-used-twice",
+    /// A step that fails or is cut off keeps its place until its attempt ends (rule W19).
+    EndedStepKeepsPlace = "ended-step-keeps-place",
+    /// An attempt that fails or crashes keeps its places until the next one (rule W19).
+    FailedAttemptKeepsPlace = "failed-attempt-keeps-place",
+    /// A job is suspended although its step has just been admitted (rule W19).
+    SuspensionMissesAdmission = "suspension-misses-admission",
+    /// The owners of tickets are called before their grants are durable (rule W20).
+    AdmitsBeforeCommit = "admits-before-commit",
+    /// A round ignores the grants in the record (rule W20).
+    GrantForgotten = "grant-forgotten",
+    /// Each round begins with the same key (rule W20).
+    KeysTakeNoTurns = "keys-take-no-turns",
+    /// The period of a rate begins with the grant, and not with the try (rule W21).
+    RateCountsFromGrant = "rate-counts-from-grant",
     /// A batch leaves out the deletion of an inbox that the store has (rule E37).
     StoredInboxStays = "stored-inbox-stays",
     /// An entity is left out of an index without a row that records the omission (rule X5).

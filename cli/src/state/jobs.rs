@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use funk::ShardId;
 use funk::runtime::Environment;
-use funk_state::{EntityClient, Error, Exported, FailedJob, JobStatus, UnreadSignals};
+use funk_state::{EntityClient, Error, Exported, FailedJob, JobStatus, LimitedStep, UnreadSignals};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::Serialize;
 
@@ -19,7 +19,7 @@ const NEVER_MS: u64 = i64::MAX as u64;
 pub(super) enum State {
     /// It runs, or is about to, and has not failed
     Running,
-    /// It waits for a signal, an event or a time
+    /// It waits for a signal, an event, a time or a limit
     Waiting,
     /// It has failed, and is retried
     Failing,
@@ -54,6 +54,9 @@ pub(super) struct Filter {
     /// Only jobs whose last error contains this text
     #[arg(long, value_name = "TEXT", conflicts_with = "key")]
     error: Option<String>,
+    /// Only jobs with a step that queues or runs under this limit
+    #[arg(long, value_name = "NAME", conflicts_with = "key")]
+    limit: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -80,6 +83,7 @@ impl From<Details> for Job {
             Details::Present(job) if job.failure.is_some() => State::Compensating,
             Details::Present(job) if job.failures > 0 => State::Failing,
             Details::Present(job) if job.signal.is_some() || job.sleep.is_some() => State::Waiting,
+            Details::Present(job) if !job.running && queued_step(job).is_some() => State::Waiting,
             Details::Present(_) => State::Running,
         };
         Self { details, state }
@@ -94,6 +98,10 @@ impl Job {
             Details::Failed(job) => (&job.entity, &job.job),
             Details::Unread(job) => (&job.entity, &job.job),
         }
+    }
+
+    fn has_limit(&self, name: &str) -> bool {
+        matches!(&self.details, Details::Present(job) if job.limits.iter().any(|step| step.limit == name))
     }
 
     fn has_error(&self, text: &str) -> bool {
@@ -112,23 +120,41 @@ fn now_ms() -> u64 {
     Environment::current().wall_nanos() / 1_000_000
 }
 
+/// The step that has been queued for the longest time.
+fn queued_step(job: &JobStatus) -> Option<&LimitedStep> {
+    let queued = job.limits.iter().filter(|step| !step.is_admitted);
+    queued.min_by_key(|step| step.since_ms)
+}
+
+fn describe_queued(queued: &LimitedStep) -> String {
+    let LimitedStep { step, limit, .. } = queued;
+    let key = match &*queued.key {
+        "" => String::new(),
+        key => format!(" with the key {key:?}"),
+    };
+    let seconds = now_ms().saturating_sub(queued.since_ms) / 1_000;
+    format!("waits for the limit {limit:?}{key} in the step {step:?} (for {seconds} s)")
+}
+
 fn describe(job: &JobStatus) -> String {
     let mut text = String::new();
     if let Some(reason) = &job.failure {
         text += &format!("has failed for good with {reason:?}, and its handler ");
     }
+    let mut queued = queued_step(job).map(describe_queued);
     text += &match (&job.signal, &job.sleep, &job.step) {
         (Some(signal), ..) => format!("waits for the signal {signal:?}"),
         (_, Some(sleep), _) => format!("sleeps in {sleep:?}"),
         (.., Some(step)) if job.running => format!("runs the step {step:?}"),
         (.., Some(step)) => format!("waits to retry the step {step:?}"),
         _ if job.running => "runs".to_owned(),
-        _ => "waits".to_owned(),
+        _ => queued.take().unwrap_or_else(|| "waits".to_owned()),
     };
     let now_ms = now_ms();
     if (now_ms + 1_000..NEVER_MS).contains(&job.due_ms) && !job.running {
         text += &format!(" ({} s left)", (job.due_ms - now_ms) / 1_000);
     }
+    text.extend(queued.map(|queued| format!(", and {queued}")));
     if job.failures == 0 && job.last_error.is_none() {
         return text;
     }
@@ -178,6 +204,7 @@ impl Filter {
             && self.kind.as_ref().is_none_or(|kind| *kind == entity.kind)
             && self.job.as_ref().is_none_or(|job| job == name)
             && self.error.as_ref().is_none_or(|text| job.has_error(text))
+            && self.limit.as_ref().is_none_or(|name| job.has_limit(name))
     }
 
     /// The jobs that match, of all entities. It reads only the records or lists that can have the wanted state.

@@ -12,6 +12,7 @@ mod indexes;
 mod input;
 mod job_repairs;
 mod jobs;
+mod limits;
 mod rejected;
 mod shards;
 mod temporary;
@@ -40,6 +41,8 @@ Examples:
   funk state indexes                       the indexes, and how far each is built
   funk state timers                        the timers that fail, and why
   funk state jobs                          where each job is, and why it fails; see retry and cancel
+  funk state limits                        what runs and waits under each limit for steps
+  funk state limits --set mail --concurrency 0
   funk state messages                      the messages that block an inbox; see retry and discard
   funk state messages --waiting            how many messages wait for each receiver, delayed ones included
   funk state messages --rejected           the messages that handlers have refused; see resend and discard
@@ -258,6 +261,13 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Print the limits for steps with their queues, or override the numbers of one
+    Limits {
+        #[command(flatten)]
+        options: limits::Options,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Print the kinds and keys with the most requests, lock time, rejections and written bytes in the last minute
     Top {
         /// How many keys to print for each of these measures
@@ -348,6 +358,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Timers { connection, .. }
     | Command::Jobs { connection, .. }
     | Command::Messages { connection, .. }
+    | Command::Limits { connection, .. }
     | Command::Top { connection, .. }
     | Command::Usage { connection, .. }
     | Command::Compact { connection, .. }
@@ -562,6 +573,7 @@ async fn execute(
                 Err(error) => Err(Failure::error(error)),
             }
         }
+        Command::Limits { options, .. } => options.run(entities).await,
         Command::Top { limit, json, .. } => top::print(client, addresses, *limit, *json).await,
         Command::Usage { top, json, .. } => usage::print(entities, shards, *top, *json).await,
         Command::Compact {

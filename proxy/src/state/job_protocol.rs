@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use funk_state::internal::blob::{Awaited, IfUnread, Plan, Signal, Source, StoredError};
+use funk_state::internal::blob::{
+    Awaited, IfUnread, Plan, Signal, Source, StoredError, checked_limit,
+};
 use funk_state::limits::MAX_FAILURE_BYTES;
-use funk_state::{Retry, RetryPolicy};
+use funk_state::{Limit, LimitNumbers, Rate, Retry, RetryPolicy};
 
 use super::fault::Fault;
 use super::operation::{JobOrder, Operation, Step};
 use super::query::{Query, TIME_USAGE, duration, name};
 
-const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, PUT or DELETE on URL/steps/NAME/error, PUT on URL/result, URL/keep or URL/version, or POST on \
+const STEP_USAGE: &str = "expected GET, POST or PUT on URL/steps/NAME, PUT or DELETE on URL/steps/NAME/error, DELETE on URL/steps/NAME/place, PUT on URL/result, URL/keep or URL/version, or POST on \
                           URL/waits/NAME, URL/sleeps/NAME, URL/events/NAME, URL/races/NAME, URL/replay, URL/suspend or URL/fail";
 const ORDER_USAGE: &str = "expected PUT on URL/jobs/JOB/signals/NAME, or POST on URL/jobs/JOB/events/NAME, URL/jobs/JOB/unread, \
                            URL/jobs/JOB/abort, URL/jobs/JOB/resume or URL/jobs/JOB/skip";
@@ -88,11 +90,15 @@ pub(super) fn step(
         ("POST", ["suspend"]) => Step::Suspend,
         ("GET", ["steps", step]) => Step::Get(name(step)?),
         ("GET", ["steps", step, "id"]) => Step::GetId(name(step)?),
-        ("POST", ["steps", step]) if body.is_empty() => Step::Begin {
-            name: name(step)?,
-            reports_errors: query.parse("errors")? == Some(true),
-            has_tries: query.parse("tries")? == Some(true),
-        },
+        ("POST", ["steps", step]) if body.is_empty() => {
+            let reports_errors = query.parse("errors")? == Some(true);
+            Step::Begin {
+                name: name(step)?,
+                reports_errors,
+                has_tries: query.parse("tries")? == Some(true),
+                limit: limit(&mut query, reports_errors)?.map(Box::new),
+            }
+        }
         ("PUT", ["steps", step]) => Step::Finish {
             name: name(step)?,
             result: body.into(),
@@ -110,6 +116,7 @@ pub(super) fn step(
             Step::Fail(name(step)?, error, plan(&mut query)?)
         }
         ("DELETE", ["steps", step, "error"]) => Step::Unhandled(name(step)?),
+        ("DELETE", ["steps", step, "place"]) => Step::LeavePlace(name(step)?),
         ("PUT", ["result"]) => Step::SetResult(body.into()),
         ("PUT", ["keep"]) => Step::Keep {
             if_exhausted: query.parse("exhausted")? == Some(true),
@@ -175,6 +182,30 @@ fn sources(body: &[u8]) -> Result<Vec<Source>, Fault> {
         }
     }
     Ok(sources)
+}
+
+/// The limit that the parameters of a step name, if any.
+fn limit(query: &mut Query<'_>, reports_errors: bool) -> Result<Option<Limit>, Fault> {
+    let Some(name) = query.raw("limit") else {
+        return Ok(None);
+    };
+    if !reports_errors {
+        return Err(Fault::invalid(
+            "`limit` needs `errors=true`, because the step may be pending",
+        ));
+    }
+    let mut numbers = LimitNumbers::default();
+    numbers.concurrency = query.parse("concurrency")?;
+    numbers.per_key = query.parse("per_key")?;
+    numbers.rate = match (query.parse("rate")?, query.raw("period").map(duration)) {
+        (None, None) => None,
+        (Some(count), Some(Some(period))) => Some(Rate::new(count, period)),
+        _ => return Err(Fault::invalid("give a rate as rate=COUNT&period=SECONDS")),
+    };
+    let limit = checked_limit(name, query.bytes("key").unwrap_or_default(), numbers);
+    limit
+        .map(Some)
+        .map_err(|error| Fault::invalid(&error.to_string()))
 }
 
 /// What is to follow a failed try. Without any parameter, the step is not retried by itself.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk_state::internal::blob::{Awaited, JobChange, KindName, Plan, Signal, StoredError};
-use funk_state::{Items, Repeat};
+use funk_state::{Items, Limit, Repeat};
 
 use super::fault::Fault;
 
@@ -203,6 +203,7 @@ pub(super) enum Step {
         reports_errors: bool,
         /// Whether the program wants the number of the try, and a transaction for it.
         has_tries: bool,
+        limit: Option<Box<Limit>>,
     },
     Finish {
         name: String,
@@ -213,6 +214,8 @@ pub(super) enum Step {
     Fail(String, Option<StoredError>, Option<Plan>),
     /// The step's error ends the attempt.
     Unhandled(String),
+    /// A limited step is left without an outcome.
+    LeavePlace(String),
     Wait {
         name: String,
         awaited: Awaited,
@@ -240,7 +243,7 @@ pub(super) enum Step {
 
 impl Step {
     pub(super) fn needs_lock(&self) -> bool {
-        !matches!(self, Self::Version(_))
+        !matches!(self, Self::Version(_) | Self::LeavePlace(_))
     }
 
     /// Whether it ends the transaction, unless it leaves a wait to the job's response.

@@ -97,23 +97,29 @@ impl Step {
                 name,
                 reports_errors,
                 has_tries,
+                limit,
             } => {
                 let caller = match (reports_errors, is_in_try) {
                     (false, _) => Caller::Plain,
                     (true, false) => Caller::Job,
                     (true, true) => Caller::Urgent,
                 };
-                return Ok(match blob.begin_step(job, &name, caller).await? {
-                    blob::Step::Done(result) => Reply::Value(Some(result)),
-                    blob::Step::New(id, number) if has_tries => {
-                        Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
-                    }
-                    blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
-                    blob::Step::Failed(error) => {
-                        Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
-                    }
-                    blob::Step::Pending => PENDING,
-                });
+                return Ok(
+                    match blob
+                        .begin_step(job, &name, caller, limit.as_deref())
+                        .await?
+                    {
+                        blob::Step::Done(result) => Reply::Value(Some(result)),
+                        blob::Step::New(id, number) if has_tries => {
+                            Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
+                        }
+                        blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
+                        blob::Step::Failed(error) => {
+                            Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
+                        }
+                        blob::Step::Pending => PENDING,
+                    },
+                );
             }
             Self::Finish {
                 name,
@@ -164,7 +170,7 @@ impl Step {
             Self::Suspend => return job.suspend().map(|()| SUSPENDED),
             Self::SetResult(result) => blob.set_result(job, result).await?,
             Self::Keep { if_exhausted } => blob.keep_steps(job, if_exhausted).await?,
-            Self::Version(_) => unreachable!("it takes no lock"),
+            Self::Version(_) | Self::LeavePlace(_) => unreachable!("these take no lock"),
             Self::GiveUp {
                 reason,
                 keeps: true,

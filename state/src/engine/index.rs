@@ -9,7 +9,7 @@ use super::rows::Edits;
 use super::{Hold, Reset, Shard};
 use crate::format::head::{Head, Terms};
 use crate::format::index::{Catalog, EXPLICIT, IndexId, LISTING, SHARD, STALE, SharedCatalog};
-use crate::format::record::{Content, RecordKey};
+use crate::format::record::{Content, RecordKey, State};
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{Change, Fence};
 
@@ -37,13 +37,17 @@ fn rows(kind: &str, key: &[u8], content: &Content) -> BTreeSet<Bytes> {
     rows
 }
 
-/// The rows of notes about jobs that differ between two heads (rules W14 and W15).
+/// The rows of notes about jobs and of tickets that differ between two heads (rules W14, W15 and W19).
 fn note_deliveries(entity: &RecordKey, old: &Head, new: &Head) -> Vec<(ShardId, Change)> {
-    let has_changed = old.kept != new.kept || old.left != new.left;
+    let has_changed = old.kept != new.kept || old.left != new.left || old.tickets != new.tickets;
     let Some((kind, key)) = has_changed.then(|| entity.as_entity()).flatten() else {
         return Vec::new();
     };
-    let (before, after) = (old.note_rows(kind, &key), new.note_rows(kind, &key));
+    let [before, after] = [old, new].map(|head| {
+        let mut rows = head.note_rows(kind, &key);
+        rows.extend(head.ticket_rows(kind, &key));
+        rows
+    });
     let removed = before.keys().filter(|row| !after.contains_key(*row));
     let removed = removed.map(|row| delivery(row.clone(), None));
     let written = after.iter();
@@ -220,10 +224,17 @@ impl Shard {
         Ok(is_marked)
     }
 
-    /// Queues the catalog's record. It needs no capacity, so that an index can be dropped from a full store.
-    pub(crate) fn store_catalog(&mut self, lock: &Hold, catalog: &Catalog) -> Result<(), Reset> {
+    /// Deletes the row of a ticket that a locked entity does not have. A corrupt record may have left it behind.
+    pub(crate) fn delete_ticket_row(&mut self, lock: &Hold, row: Bytes) -> Result<(), Reset> {
+        self.held(lock)?;
+        self.append_with(Vec::new(), vec![delivery(row, None)]);
+        Ok(())
+    }
+
+    /// Queues the record of the catalog or of a limit. It needs no capacity, so that a full store can drop an index, or pause a limit.
+    pub(crate) fn store_state(&mut self, lock: &Hold, state: Option<State>) -> Result<(), Reset> {
         let slot = self.held(lock)?;
-        slot.record.content.state = Some(catalog.to_state());
+        slot.record.content.state = state;
         let changes = slot.changes(&lock.key);
         self.append(changes);
         Ok(())

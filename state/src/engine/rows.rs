@@ -47,7 +47,7 @@ pub(crate) struct Edits {
     pub(super) terms: Vec<(ShardId, Change)>,
     /// Whether it has deleted the entity, even if it then creates another with that key (rule E24).
     pub(crate) deletes_entity: bool,
-    /// Whether it has sent a job a signal, of which a running attempt must learn (rule W8).
+    /// Whether it has sent a job a signal or admitted its step, of which a running attempt must learn (rules W8 and W20).
     pub(crate) has_signal: bool,
     /// An upper bound of their size in a commit.
     pub(super) bytes: usize,

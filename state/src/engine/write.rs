@@ -252,6 +252,10 @@ impl Shard {
         (slot.is_own, slot.corrupt) = (is_own, None);
         slot.record.drop_expired_receipts(now.wall_ms);
         let (before, after) = (old.head(), slot.record.content.head());
+        debug_assert!(
+            (after.tickets.keys()).all(|(job, _)| after.jobs.contains_key(job)),
+            "W19: a ticket has outlived its job"
+        );
         let is_deleted = edits.deletes_entity || !slot.record.content.exists();
         let notice = if is_deleted && old.exists() {
             Notice::Deleted

@@ -11,6 +11,7 @@ use crate::format::job_notes::{Kept, Left, MAX_NOTED_REASON_BYTES};
 use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
+use crate::format::tickets::Ticket;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::{CollectionId, JobId};
 use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES, MAX_REPEATING_TIMERS};
@@ -73,6 +74,9 @@ pub(crate) struct Head {
     /// The names of the jobs that have left signals unread (rule W15).
     #[serde(skip)]
     pub(crate) left: BTreeMap<String, Left>,
+    /// The steps that queue or run under limits, by their jobs and names (rule W19).
+    #[serde(skip)]
+    pub(crate) tickets: BTreeMap<(String, String), Ticket>,
     /// Milliseconds since 1970.
     pub(crate) expires_ms: Option<u64>,
     /// The timers that repeat, by name.
@@ -91,6 +95,7 @@ static EMPTY: Head = Head {
     waits: BTreeMap::new(),
     kept: BTreeMap::new(),
     left: BTreeMap::new(),
+    tickets: BTreeMap::new(),
     expires_ms: None,
     repeats: BTreeMap::new(),
     firings: BTreeMap::new(),
@@ -115,7 +120,10 @@ impl Head {
             .chain(self.firings.keys())
             .map(|name| name.len() + ITEM_BYTES);
         let failures = self.kept.len() * (MAX_NOTED_REASON_BYTES + MAX_NAME_BYTES);
-        items.chain(repeats).sum::<usize>() + failures
+        let tickets = self.tickets.iter().map(|((job, step), ticket)| {
+            job.len() + step.len() + ticket.limit.len() + ticket.key.len() + 2 * ITEM_BYTES
+        });
+        items.chain(repeats).chain(tickets).sum::<usize>() + failures
     }
 
     pub(crate) fn check_limits(&self) -> Result<(), Error> {
@@ -150,11 +158,12 @@ impl Head {
             waits,
             kept,
             left,
+            tickets,
             expires_ms,
             repeats,
         } = self;
         (maps, logs, jobs) == (&other.maps, &other.logs, &other.jobs)
-            && (kept, left) == (&other.kept, &other.left)
+            && (kept, left, tickets) == (&other.kept, &other.left, &other.tickets)
             && (waits, expires_ms, repeats) == (&other.waits, &other.expires_ms, &other.repeats)
     }
 

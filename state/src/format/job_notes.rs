@@ -98,7 +98,7 @@ impl List {
     }
 }
 
-fn value(note: &impl Serialize) -> Bytes {
+pub(super) fn value(note: &impl Serialize) -> Bytes {
     let bytes = postcard::to_extend(note, Vec::new());
     bytes.expect("plain data always encodes").into()
 }

@@ -53,6 +53,8 @@ key_types! {
     Waiting = 13,
     /// The receipts of idempotency keys, by period. These keys are numbered within their shard, so no backup has them.
     Period = 14,
+    /// Followed by the name of a limit for steps.
+    Limit = 15,
 }
 
 impl KeyType {
@@ -61,9 +63,8 @@ impl KeyType {
         use KeyType::*;
         match self {
             Rest | Arrival | Inbox | Job | Waiting => true,
-            Entity | IdempotencyKey | Reply | Row | Garbage | Term | Mark | Catalog | Period => {
-                false
-            }
+            Entity | IdempotencyKey | Reply | Row | Garbage | Term | Mark | Catalog | Period
+            | Limit => false,
         }
     }
 }
@@ -78,7 +79,7 @@ mod tests {
             (0..=u8::MAX).filter_map(|byte| Some(format!("{byte} {:?}", KeyType::of(&[byte])?)));
         assert_eq!(
             Vec::from_iter(known).join(", "),
-            "0 Entity, 1 IdempotencyKey, 2 Reply, 3 Rest, 4 Arrival, 5 Inbox, 6 Job, 7 Row, 8 Garbage, 9 Term, 10 Mark, 11 Catalog, 13 Waiting, 14 Period"
+            "0 Entity, 1 IdempotencyKey, 2 Reply, 3 Rest, 4 Arrival, 5 Inbox, 6 Job, 7 Row, 8 Garbage, 9 Term, 10 Mark, 11 Catalog, 13 Waiting, 14 Period, 15 Limit"
         );
     }
 }

@@ -13,3 +13,4 @@ pub(crate) mod rejected;
 pub(crate) mod repeat;
 mod sections;
 pub(crate) mod steps;
+pub(crate) mod tickets;

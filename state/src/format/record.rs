@@ -61,7 +61,7 @@ pub(crate) fn shard_of(key: &[u8], shards: u32) -> Option<funk::ShardId> {
         IdempotencyKey => usize::from(*key.last()?) + 1,
         Reply => size_of::<u64>() + size_of::<u32>(),
         Period => return None,
-        Term | Mark | Catalog => return Some(index::SHARD),
+        Term | Mark | Catalog | Limit => return Some(index::SHARD),
         Rest | Arrival | Inbox | Job | Waiting | Row | Garbage => {
             return crate::format::keys::shard_of(key, shards);
         }
@@ -156,6 +156,7 @@ impl fmt::Display for RecordKey {
                 }
                 (Some(KeyType::Garbage), _) => f.write_str("a deleted collection"),
                 (Some(KeyType::Catalog), _) => f.write_str("the catalog of indexes"),
+                (Some(KeyType::Limit), _) => f.write_str("the record of a limit"),
                 (Some(KeyType::Period), _) => f.write_str("the directory of receipts"),
                 _ => f.write_str("a receipt"),
             },

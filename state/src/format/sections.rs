@@ -15,6 +15,7 @@ const FAILED_TERMS: u8 = 2;
 const WAITS: u8 = 10;
 const KEPT: u8 = 11;
 const LEFT: u8 = 12;
+const TICKETS: u8 = 13;
 const REPEATS: u8 = 20;
 const FIRINGS: u8 = 21;
 
@@ -30,6 +31,7 @@ impl Head {
         write(WAITS, &self.waits, out);
         write(KEPT, &self.kept, out);
         write(LEFT, &self.left, out);
+        write(TICKETS, &self.tickets, out);
         write(REPEATS, &self.repeats, out);
         write(FIRINGS, &self.firings, out);
     }
@@ -45,6 +47,7 @@ impl Head {
             WAITS => self.waits = read(bytes)?,
             KEPT => self.kept = read(bytes)?,
             LEFT => self.left = read(bytes)?,
+            TICKETS => self.tickets = read(bytes)?,
             REPEATS => self.repeats = read(bytes)?,
             FIRINGS => self.firings = read(bytes)?,
             _ => {

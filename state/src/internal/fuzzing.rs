@@ -3,12 +3,14 @@
 //!
 //! Not covered by semantic versioning.
 
+use crate::engine::jobs::admission::Round;
 use crate::format::head::StoredMessage;
 use crate::format::index::{Catalog, IndexId};
 use crate::format::job_notes::List;
 use crate::format::periods::{self, PeriodKey, Place, StoredReceipt, Summary};
 use crate::format::record::{Record, RecordKey, State, budgeted_bytes};
 use crate::format::steps::{Progress, parse_unread};
+use crate::format::tickets::{LimitRecord, TicketRow};
 use crate::operator::export::Exported;
 use crate::types::position::Position;
 use crate::wire::{Call, encode};
@@ -54,15 +56,21 @@ pub fn reencode_key(bytes: &[u8]) -> Option<Vec<u8>> {
 pub fn reencode_term(bytes: &[u8]) -> Option<Vec<u8>> {
     let (id, _) = IndexId::of(bytes)?;
     std::hint::black_box(List::Kept.parse(&bytes.to_vec().into()));
+    std::hint::black_box(TicketRow::parse(&bytes.to_vec().into()));
     let (term, key) = id.parse(&bytes.to_vec().into())?;
     let row = id.row(&term, &key);
     assert!(row[1..] == bytes[1..] && id.equal(&term).contains(&row));
     Some(row.into())
 }
 
-/// The record of the catalog of indexes.
+/// The record of the catalog of indexes. It is also read as that of a limit.
 pub fn reencode_catalog(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut record = Record::default();
+    if let Ok(limit) = LimitRecord::of(&Record::decode(bytes).ok()?.content) {
+        let is_queued = Vec::from_iter(limit.grants.iter().map(|row| row.len() % 2 == 0));
+        let round = Round::new(limit, &is_queued, 1 << 40);
+        std::hint::black_box((round.free(), round.refill_ms(), round.is_unused()));
+    }
     record.content.state = Some(Catalog::decode(bytes).ok()?.to_state());
     Some(record.encode()?.into())
 }

@@ -1,4 +1,4 @@
-//! [`TimeControl`]: lets a simulation skip to the next timer, message or job.
+//! [`TimeControl`]: lets a simulation skip to the next timer, message, job or admission.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -39,7 +39,19 @@ impl TimeControl {
 
     /// The work of all shards that is due by `until`. `None` while the store is unavailable.
     pub async fn due(&self, until: Duration) -> Option<Vec<DueWork>> {
-        let found = self.0.upgrade()?.due_in_all_shards(until).await?;
+        let shell = self.0.upgrade()?;
+        // Before and after the store, because an admission makes a job due, and a job asks for an admission.
+        let before = shell.node.limits.admission_due_ms();
+        let found = shell.due_in_all_shards(until).await?;
+        let admissions = before
+            .into_iter()
+            .chain(shell.node.limits.admission_due_ms());
+        let admission = admissions.map(Duration::from_millis).min();
+        let admission = admission.filter(|at| *at <= until).map(|at| DueWork {
+            at,
+            has_begun: false,
+            record: Bytes::new(),
+        });
         let work = found.into_iter().filter_map(|(due_ms, _, record)| {
             let key = RecordKey(record.clone()).unit();
             let has_begun = match key.key_type() {
@@ -53,6 +65,6 @@ impl TimeControl {
                 record,
             })
         });
-        Some(work.collect())
+        Some(work.chain(admission).collect())
     }
 }

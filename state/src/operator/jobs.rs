@@ -5,6 +5,7 @@ use funk::ShardId;
 use serde::Serialize;
 
 use super::export::Exported;
+use super::limits::LimitedStep;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
 use crate::api::repeat::Repeat;
@@ -41,6 +42,8 @@ pub struct JobStatus {
     pub due_ms: u64,
     /// Why it has last failed. Until all nodes have steps, only the node that made the attempt knows that.
     pub last_error: Option<String>,
+    /// Its steps that queue or run under a [`Limit`](crate::Limit).
+    pub limits: Vec<LimitedStep>,
 }
 
 impl JobStatus {
@@ -62,6 +65,7 @@ impl JobStatus {
             failures: report.timer.failures,
             due_ms: report.timer.due_ms,
             last_error: report.last_error,
+            limits: report.tickets.into_iter().map(LimitedStep::new).collect(),
         }
     }
 }
@@ -188,8 +192,15 @@ impl EntityClient {
         let mut jobs = Vec::new();
         for mut range in prefixes.map(prefixed) {
             while !range.is_empty() {
-                let reports: Vec<JobReport>;
-                (reports, range) = self.inspect(&address, Inspect::Jobs(range)).await?;
+                let response = self.call_inspector(&address, Inspect::Jobs(range)).await?;
+                let (mut reports, tickets): (Vec<JobReport>, _);
+                ((reports, range), tickets) = postcard::take_from_bytes(&response)
+                    .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
+                // An owner of an earlier release sends none.
+                let tickets: Vec<_> = postcard::from_bytes(tickets).unwrap_or_default();
+                for (report, own) in reports.iter_mut().zip(tickets) {
+                    report.tickets = own;
+                }
                 jobs.extend(reports.into_iter().map(JobStatus::new));
             }
         }

@@ -8,6 +8,7 @@ pub mod import;
 pub(crate) mod job_notes;
 pub(crate) mod jobs;
 mod keys;
+pub(crate) mod limits;
 pub(crate) mod operations;
 pub(crate) mod parts;
 mod reads;

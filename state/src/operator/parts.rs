@@ -427,6 +427,14 @@ impl EntityClient {
         address: &Address,
         call: Inspect,
     ) -> Result<T, Error> {
+        decode(&self.call_inspector(address, call).await?)
+    }
+
+    pub(super) async fn call_inspector(
+        &self,
+        address: &Address,
+        call: Inspect,
+    ) -> Result<Bytes, Error> {
         let only_reads = matches!(
             call,
             Inspect::Scan(_)
@@ -440,10 +448,10 @@ impl EntityClient {
             Address::Shard(shard) => Request::shard(*shard, body.clone()),
             Address::Key(key) => Request::key(key.clone(), body.clone()),
         };
-        decode(&match only_reads {
-            true => self.read_from_owner(request).await?,
-            false => self.send(request, TIMEOUT).await?,
-        })
+        match only_reads {
+            true => self.read_from_owner(request).await,
+            false => self.send(request, TIMEOUT).await,
+        }
     }
 
     /// No page is empty, and each fits one transaction.

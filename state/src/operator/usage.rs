@@ -89,7 +89,7 @@ impl Tally {
         let bytes = row_bytes(&key.0, value) as u64;
         // A key that is malformed or unknown counts as deleted.
         match key.key_type() {
-            Some(Term | Mark | Catalog) => self.index_bytes += bytes,
+            Some(Term | Mark | Catalog | Limit) => self.index_bytes += bytes,
             Some(IdempotencyKey | Reply) => match key.receipt_owner() {
                 Some(entity) => self.keys.entry(entity).or_default().receipt_bytes += bytes,
                 None => self.deleted_bytes += bytes,

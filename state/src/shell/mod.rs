@@ -9,6 +9,7 @@ mod feed;
 mod gateway;
 mod indexes;
 mod inspector;
+mod limits;
 mod monitor;
 pub(crate) mod node;
 mod pipeline;
@@ -53,6 +54,9 @@ impl Shell {
     pub(crate) fn set_skipped(&self, skipped: Duration) {
         self.node.clock().set_skipped_ms(skipped.as_millis() as i64);
         self.shards.schedule(Input::DueAt(0));
+        if self.node.limits.admission_due_ms().is_some() {
+            self.node.limits.want_all_rounds();
+        }
     }
 
     /// What a simulation must not skip. `None` while the store is unavailable.

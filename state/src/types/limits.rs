@@ -99,6 +99,20 @@ pub const MAX_STEP_ERROR_BYTES: usize = 16 << 10;
 pub const MAX_FAILURE_BYTES: usize = 1 << 10;
 /// Maximum number of jobs that run on one node. Further ones wait.
 pub const MAX_RUNNING_JOBS: usize = 1_024;
+/// Maximum length of the name of a [`Limit`](crate::Limit), in bytes.
+pub const MAX_LIMIT_NAME_BYTES: usize = 64;
+/// Maximum length of a limit's key, in bytes.
+pub const MAX_LIMIT_KEY_BYTES: usize = 128;
+/// The most tries that a limit lets run at once, even if it has no concurrency.
+pub const MAX_LIMIT_CONCURRENCY: u32 = 10_000;
+/// The most tries in the period of a limit's rate.
+pub const MAX_RATE_COUNT: u32 = 1_000_000;
+/// The shortest period of a limit's rate.
+pub const MIN_RATE_PERIOD: Duration = Duration::from_millis(10);
+/// The longest period of a limit's rate.
+pub const MAX_RATE_PERIOD: Duration = Duration::from_secs(31 * 86_400);
+/// So many steps of an entity queue or run under limits, and further ones wait for them. Each job may always have one.
+pub const MAX_LIMITED_STEPS: usize = 64;
 /// So many different calls of one run of a handler or step get a derived idempotency key. Further ones may take effect again in a rerun.
 pub const MAX_DERIVED_CALLS: usize = 65_536;
 /// An entity keeps so many rejected messages, and deletes the oldest.

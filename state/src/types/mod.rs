@@ -11,4 +11,5 @@ pub(crate) mod kind_name;
 pub mod limits;
 pub(crate) mod position;
 pub(crate) mod retry;
+pub(crate) mod step_limit;
 pub(crate) mod term;

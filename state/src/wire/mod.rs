@@ -6,6 +6,7 @@ pub(crate) mod call_ids;
 pub(crate) mod causes;
 pub(crate) mod feed;
 pub(crate) mod index;
+pub(crate) mod limits;
 pub(crate) mod message;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::record::{CallId, Content, Fingerprint, RecordKey, State, Subject, Timer};
 use crate::format::repeat::Rule;
 use crate::format::steps::Wait;
+use crate::format::tickets::Ticket;
 use crate::store::batch::{BackupSize, Change};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
@@ -129,6 +131,8 @@ pub(crate) enum Call<'a> {
     Top,
     /// Addressed to a shard. Since protocol version 7.
     Feed(feed::FeedCall),
+    /// Addressed to a shard. Since protocol version 8.
+    Limits(limits::LimitCall),
 }
 
 /// The busiest entities of one node.
@@ -254,7 +258,7 @@ pub(crate) enum Inspect {
     // Owners of 0.1.1 respond to the following with `UNKNOWN_CALL`.
     /// Deletes the inbox and some arrivals. Responds with [`Discarded`].
     DiscardAll(String),
-    /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s.
+    /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s. The tickets of each follow, where earlier releases ignore them.
     Jobs(std::ops::Range<Bytes>),
     /// Responds with the index and the error of the first entity whose kind or state the program does not know, if there is one.
     Check(Vec<(RecordKey, Content)>),
@@ -302,6 +306,9 @@ pub(crate) struct JobReport {
     pub(crate) wait: Option<Wait>,
     pub(crate) failure: Option<String>,
     pub(crate) last_error: Option<String>,
+    /// Each with its step.
+    #[serde(skip)]
+    pub(crate) tickets: Vec<(String, Ticket)>,
 }
 
 /// Leaves room for appends.

@@ -7,7 +7,7 @@ mod put_back;
 pub(super) mod restore;
 #[cfg(feature = "s3")]
 mod s3;
-mod times;
+pub(super) mod times;
 mod undo;
 
 use std::sync::{Mutex, PoisonError};

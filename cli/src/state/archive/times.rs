@@ -33,7 +33,7 @@ pub(super) fn time_ms(text: &str) -> Result<u64, String> {
 }
 
 /// A day has 24 hours.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(in crate::state) fn duration(text: &str) -> Result<Duration, String> {
     let span = text.trim().parse::<Span>().ok();
     let signed = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok());
     let duration = signed.and_then(|signed| Duration::try_from(signed).ok());
@@ -55,7 +55,7 @@ pub(super) fn retention(text: &str) -> Result<Duration, String> {
 }
 
 /// In words, and without rounding.
-pub(super) fn spelled_out(mut ms: u64) -> String {
+pub(in crate::state) fn spelled_out(mut ms: u64) -> String {
     let units = [
         ("day", 86_400_000),
         ("hour", 3_600_000),

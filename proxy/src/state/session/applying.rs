@@ -149,7 +149,27 @@ impl Session {
         Ok(reply)
     }
 
+    /// A limited step that is admitted at once is not reported as pending (rule W19).
     async fn step(&mut self, step: Step) -> Result<Reply, Fault> {
+        let Step::Begin {
+            name,
+            limit: Some(limit),
+            ..
+        } = &step
+        else {
+            return self.apply_step(step).await;
+        };
+        let reply = self.apply_step(step.clone()).await?;
+        if matches!(reply, Reply::Status(StatusCode::RESET_CONTENT, _))
+            && let Some(job) = &self.admission.job
+            && job.await_admission(name, limit).await
+        {
+            return self.apply_step(step).await;
+        }
+        Ok(reply)
+    }
+
+    async fn apply_step(&mut self, step: Step) -> Result<Reply, Fault> {
         let job = self.admission.job.clone();
         let job = job.ok_or_else(|| {
             Fault::invalid("only a job has steps and waits, and can fail for good")
@@ -161,6 +181,10 @@ impl Session {
         }
         if let Step::Version(version) = step {
             job.declare_version(version);
+            return Ok(Reply::Done);
+        }
+        if let Step::LeavePlace(name) = &step {
+            job.leave_place(name);
             return Ok(Reply::Done);
         }
         let finished = match &step {

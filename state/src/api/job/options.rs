@@ -1,4 +1,4 @@
-//! [`StepOptions`]: the timeout, the retries and the migration of one step.
+//! [`StepOptions`]: the timeout, the retries, the limit and the migration of one step.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::api::kind::BoxError;
 use crate::engine::jobs::tries::Plan;
 use crate::types::retry::{Retry, RetryPolicy};
+use crate::types::step_limit::Limit;
 
 type Decide<'a> = dyn Fn(&BoxError, u32) -> Retry + Send + Sync + 'a;
 pub(super) type Migrate<'a> = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'a;
@@ -29,6 +30,7 @@ pub(super) type Migrate<'a> = dyn Fn(u32, Value) -> Result<Value, BoxError> + Se
 pub struct StepOptions<'a> {
     policy: Option<RetryPolicy>,
     pub(super) timeout: Option<Duration>,
+    pub(super) limit: Option<Box<Limit>>,
     retry: Option<Box<Decide<'a>>>,
     pub(super) migrate: Option<Box<Migrate<'a>>>,
 }
@@ -38,6 +40,7 @@ impl fmt::Debug for StepOptions<'_> {
         f.debug_struct("StepOptions")
             .field("policy", &self.policy)
             .field("timeout", &self.timeout)
+            .field("limit", &self.limit)
             .finish_non_exhaustive()
     }
 }
@@ -57,6 +60,14 @@ impl<'a> StepOptions<'a> {
     /// Drops a try that takes longer. It then has the error [`StepTimeout`](crate::StepTimeout).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
+        self
+    }
+
+    /// Makes each try queue until the limit admits it. Meanwhile the job holds no task, and the [`timeout`](Self::timeout) does not run.
+    ///
+    /// A limited step inside the action of another step could deadlock, so it ends the attempt with an error.
+    pub fn limit(mut self, limit: Limit) -> Self {
+        self.limit = Some(Box::new(limit));
         self
     }
 

@@ -25,6 +25,7 @@ use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::steps::results::{Caller, Step};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
+use crate::types::step_limit::Limit;
 use crate::wire::causes::Cause;
 
 /// For how much longer than at first a step waits to be cut off again.
@@ -104,7 +105,7 @@ impl<T: EntityState> Job<T> {
             .await
     }
 
-    /// A [`step`](Self::step) with a timeout for each try, a function that decides about retries, or a migration. The action also gets the number of its try.
+    /// A [`step`](Self::step) with a timeout for each try, a function that decides about retries, a [`Limit`], or a migration. The action also gets the number of its try.
     ///
     /// # Errors
     ///
@@ -161,7 +162,10 @@ impl<T: EntityState> Job<T> {
         let own_error = &mut failure;
         let updated = self.transact(Some(name), move |mut entity| async move {
             let mut steps = entity.steps();
-            match steps.begin_step(&run.attempt, name, Caller::Urgent).await? {
+            match steps
+                .begin_step(&run.attempt, name, Caller::Urgent, None)
+                .await?
+            {
                 Step::Done(stored) => return Ok(Update::Stored(run.decode_result(&stored, None)?)),
                 Step::Failed(error) => return Ok(Update::Failed(error)),
                 Step::New(..) | Step::Pending => {}
@@ -314,7 +318,7 @@ impl Run {
         loop {
             let step = match self.use_permit(name, needs_workflows) {
                 Some(id) => Step::New(id, 1),
-                None => Box::pin(self.begin(name)).await,
+                None => Box::pin(self.begin(name, options.limit.as_deref())).await,
             };
             unfinished.since = matches!(step, Step::New(..) | Step::Pending).then_some(called_at);
             let (id, number) = match step {
@@ -383,13 +387,23 @@ impl Run {
         to_json(result, version).map_err(|error| self.attempt.cannot_store(Some(name), error))
     }
 
-    async fn begin(&self, name: &str) -> Step<State> {
+    async fn begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
+        let step = self.ask_to_begin(name, limit).await;
+        match limit.filter(|_| matches!(step, Step::Pending)) {
+            Some(own) if self.attempt.await_admission(name, own).await => {
+                self.ask_to_begin(name, limit).await
+            }
+            _ => step,
+        }
+    }
+
+    async fn ask_to_begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
         // A step inside a running try must not be held up, or that try could not finish either.
         let caller = STEP.try_with(|_| Caller::Urgent).unwrap_or(Caller::Job);
         let mut transaction = self.open().await;
         let step = self
             .steps(&mut transaction)
-            .begin_step(&self.attempt, name, caller)
+            .begin_step(&self.attempt, name, caller, limit)
             .await;
         self.commit(transaction, step).await
     }

@@ -1,10 +1,11 @@
-//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, W17 and W18).
+//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, and W17 to W19).
 //!
 //! A step is unused, running, pending, or used. An error makes a running step pending if its policy retries it, and otherwise unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::errors::Errors;
+use super::places::Places;
 use super::record::Failed;
 use super::waits::PendingWait;
 use crate::format::steps::{Begun, StoredError};
@@ -38,13 +39,14 @@ impl<T> Pending<T> {
 pub struct Due {
     /// Whether the pending wait should.
     pub wait: bool,
-    /// The steps whose retries are due.
+    /// The steps whose retries are due, or that a limit has admitted.
     pub steps: Vec<String>,
 }
 
 #[derive(Default)]
 pub(crate) struct AttemptState {
     pub(crate) errors: Errors,
+    pub(crate) places: Places,
     /// The steps and waits that have yielded their result.
     used: BTreeSet<String>,
     /// The number of each try that runs.
@@ -117,6 +119,43 @@ impl AttemptState {
             .insert(step.to_owned(), Pending::new(begun, due_ms));
     }
 
+    /// The step waits for its limit, which has no time.
+    pub(crate) fn queue_step(&mut self, step: &str) {
+        let never = Begun {
+            retry_ms: u64::MAX,
+            ..Begun::default()
+        };
+        self.defer_step(step, never);
+    }
+
+    /// The step's ticket has been admitted, so it should ask again.
+    pub(crate) fn admit_step(&mut self, step: &str) {
+        if let Some(pending) = self.backoffs.get_mut(step)
+            && self.places.queued().contains(step)
+        {
+            pending.due_ms = 0;
+        }
+    }
+
+    /// The program has left a limited step without an outcome, and will not report one soon.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+    pub(crate) fn leave_place(&mut self, step: &str) {
+        self.places.release(step);
+        self.backoffs
+            .retain(|own, it| own != step || it.what.retry_ms != u64::MAX);
+    }
+
+    /// The step's ticket has been removed. That makes room for the next step that has none.
+    pub(crate) fn note_ticket_removed(&mut self, step: &str) {
+        self.places.forget(step);
+        for next in self.places.without_ticket() {
+            if let Some(pending) = self.backoffs.get_mut(next).filter(|it| it.due_ms > 0) {
+                pending.due_ms = 0;
+                break;
+            }
+        }
+    }
+
     /// A try begins. Without a number, the program will not report its failure.
     pub(crate) fn begin_try(&mut self, step: &str, number: Option<u32>) {
         debug_assert!(!self.is_used(step), "W1: {step:?} has a result");
@@ -160,12 +199,14 @@ impl AttemptState {
 
     /// A try's result is durable, or its step's row counts its failure.
     pub(crate) fn end_try(&mut self, step: &str) {
+        self.places.release(step);
         self.running.remove(step);
     }
 
     /// A step yields an error to the job, which is stored if the job continues.
     pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) {
         self.note_permitted(step);
+        self.places.release(step);
         if self.lose_race_to_error(step) {
             return;
         }
@@ -211,7 +252,7 @@ impl AttemptState {
     /// The step whose retry is due first.
     pub(crate) fn first_retry(&self) -> Option<(String, Begun)> {
         let backoffs = self.backoffs.iter();
-        let (step, first) = backoffs.min_by_key(|(_, backoff)| backoff.due_ms)?;
+        let (step, first) = backoffs.min_by_key(|(_, backoff)| backoff.what.retry_ms)?;
         Some((step.clone(), first.what.clone()))
     }
 }
@@ -241,6 +282,7 @@ impl AttemptState {
         self.first_failure = None;
         let wait = self.wait.take()?.what;
         for loser in wait.steps().filter(|step| Some(*step) != winner) {
+            self.places.release(loser);
             self.running.remove(loser);
             self.backoffs.remove(loser);
         }

@@ -5,13 +5,17 @@
 //! | [`lifecycle`] | what an order does to a job in each phase |
 //! | [`record`] | whether and when the job is attempted again |
 //! | [`attempt`] | within one attempt: which names are used, what is pending or due, and how it ends |
+//! | [`places`] | which of its steps queue or run under limits |
 //! | [`errors`] | which errors and tries of steps are stored |
 //! | [`tries`] | whether and when a step is tried again |
 //! | [`waits`] | the outcome of a wait or a race |
+//! | [`admission`] | which queued steps a limit admits |
 
+pub(crate) mod admission;
 pub(crate) mod attempt;
 pub(crate) mod errors;
 pub(crate) mod lifecycle;
+pub(crate) mod places;
 pub(crate) mod record;
 pub(crate) mod tries;
 pub(crate) mod waits;

@@ -51,7 +51,7 @@ pub use crate::wire::causes::{Cause, DerivedCall};
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer, RejectedBy, Unhandled};
 pub use locked::Blob;
-pub use steps::job_outcome;
+pub use steps::{checked_limit, job_outcome};
 pub use tail::{LogCursor, LogPage};
 pub use terms::OnIndex;
 

@@ -8,18 +8,29 @@ use super::{
     Attempt, Awaited, Blob, Caller, JobChange, Outcomes, Plan, Signal, Step, StoredError, Waited,
 };
 use crate::api::client::EntityClient;
+use crate::format::index::SHARD;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::step_row;
+use crate::format::tickets::TicketState;
 use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
 use crate::types::retry::JobOutcome;
+use crate::types::step_limit::{Limit, LimitNumbers};
+use crate::wire::limits::LimitCall;
 
 fn stored(data: Bytes) -> State {
     State {
         version: BYTES_VERSION,
         data,
     }
+}
+
+/// A limit whose name and numbers come from a request.
+pub fn checked_limit(name: &str, key: Vec<u8>, numbers: LimitNumbers) -> Result<Limit, Error> {
+    let name = name.to_owned().into();
+    let limit = Limit { name, key, numbers };
+    limit.check().map(|()| limit)
 }
 
 /// Waits for the end of a job, as [`EntityClient::job_outcome`] does.
@@ -71,13 +82,16 @@ impl Blob {
         job: &Attempt,
         name: &str,
         caller: Caller,
+        limit: Option<&Limit>,
     ) -> Result<Step<Bytes>, Error> {
-        Ok(match self.steps().begin_step(job, name, caller).await? {
-            Step::Done(result) => Step::Done(result.data),
-            Step::New(id, number) => Step::New(id, number),
-            Step::Failed(error) => Step::Failed(error),
-            Step::Pending => Step::Pending,
-        })
+        Ok(
+            match self.steps().begin_step(job, name, caller, limit).await? {
+                Step::Done(result) => Step::Done(result.data),
+                Step::New(id, number) => Step::New(id, number),
+                Step::Failed(error) => Step::Failed(error),
+                Step::Pending => Step::Pending,
+            },
+        )
     }
 
     /// Stores the result of a step. After the commit, call [`Attempt::note_progress`] or [`Attempt::reopen_step`].
@@ -200,8 +214,21 @@ impl Blob {
         self.steps().fail_job(job, reason).await
     }
 
-    /// Lets the time of a job's wait or retry pass. Returns whether it waits, and if a name is given, for that.
+    /// Lets the time of a job's wait or retry pass, or else the period of its limit's rate. Returns whether it waits, and if a name is given, for that.
     pub async fn skip_wait(&mut self, job: &str, name: Option<&str>) -> Result<bool, Error> {
-        self.steps().skip_wait(job, name).await
+        if self.steps().skip_wait(job, name).await? {
+            return Ok(true);
+        }
+        let mut tickets = self.transaction.draft().content.head().tickets_of(job);
+        let queued = tickets.find(|(step, ticket)| {
+            ticket.state == TicketState::Queued && name.is_none_or(|name| name == *step)
+        });
+        let Some(limit) = queued.map(|(_, ticket)| ticket.limit.clone()) else {
+            return Ok(false);
+        };
+        drop(tickets);
+        let node = &self.entity.shell.node;
+        let refilled = node.call_limits(SHARD, LimitCall::Refill(limit));
+        refilled.await.map(|()| true)
     }
 }

@@ -137,7 +137,7 @@ fn needs_sections(row: &Change) -> bool {
     use KeyType::*;
     let content = || Some(Record::decode(row.value.as_ref()?).ok()?.content);
     match KeyType::of(&row.key) {
-        Some(Term | Mark | Catalog | Waiting) => true,
+        Some(Term | Mark | Catalog | Waiting | Limit) => true,
         Some(Row | Period) => false,
         Some(Job) => content().is_some_and(|job| job.state.is_some()),
         Some(Entity | IdempotencyKey | Reply | Rest | Arrival | Inbox | Garbage) | None => {

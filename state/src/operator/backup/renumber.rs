@@ -26,7 +26,7 @@ pub(super) fn renumber(mut row: Change, random: u64) -> Change {
             }
             row.key = key.into();
         }
-        Some(Arrival | Period) => {}
+        Some(Arrival | Period | Limit) => {}
         // The first half of a split record has no head, and does not decode.
         Some(
             Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Term | Mark | Catalog,

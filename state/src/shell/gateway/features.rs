@@ -70,6 +70,12 @@ impl Gateway {
         self.check_version("kept jobs", since::KEPT_JOBS)
     }
 
+    /// Fails unless all nodes have the rules W19 to W21, which came with the same version.
+    pub(crate) fn check_step_limits(&self) -> Result<(), Error> {
+        self.check_indexes()?;
+        self.check_version("limits for steps", since::KEPT_JOBS)
+    }
+
     pub(crate) fn keeps_jobs(&self) -> bool {
         self.check_kept_jobs().is_ok()
     }

@@ -120,7 +120,7 @@ impl Indexes {
         let result = amend(&mut catalog, &held)?;
         if catalog != old {
             self.custody.check_not_suspended()?;
-            held.step(|shard, hold| shard.store_catalog(hold, &catalog))
+            held.step(|shard, hold| shard.store_state(hold, Some(catalog.to_state())))
                 .map_err(failed)?;
         }
         let durable = held.sync();

@@ -35,7 +35,7 @@ fn needs_barrier(key_type: KeyType) -> bool {
         // Other shards write these too, but operators only measure them. The lists of jobs are an exception.
         Term | Mark => false,
         Entity | IdempotencyKey | Reply | Rest | Inbox | Job | Waiting | Row | Garbage
-        | Catalog | Period => false,
+        | Catalog | Period | Limit => false,
     }
 }
 
@@ -60,7 +60,8 @@ impl Inspector {
                 let (rows, rest) = self.first_rows(owned, range).await?;
                 let jobs = rows.into_iter().map(|row| self.report_job(owned, row));
                 let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
-                Ok(encode(&(jobs, rest)))
+                let tickets = Vec::from_iter(jobs.iter().map(|job| &job.tickets));
+                Ok(encode(&(&jobs, rest, tickets)))
             }
             Inspect::Retry(kind) => {
                 self.unblock(owned, &RecordKey::checked(&kind, key)?, None)

@@ -30,7 +30,7 @@ fn starts_exported_entity(key: &RecordKey) -> bool {
         // An import derives these from the entity's head.
         Some(Job | Waiting | Term | Mark) => false,
         // Only a backup has these.
-        Some(IdempotencyKey | Reply | Garbage | Catalog | Period) | None => false,
+        Some(IdempotencyKey | Reply | Garbage | Catalog | Period | Limit) | None => false,
     }
 }
 

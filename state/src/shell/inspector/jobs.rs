@@ -55,6 +55,7 @@ impl Inspector {
             wait: None,
             failure: None,
             last_error: record.progress.error,
+            tickets: Vec::new(),
         };
         let named = async {
             let content = self.records.snapshot(owned, &entity).await?;
@@ -63,17 +64,23 @@ impl Inspector {
             };
             let reader = Reader::unlocked(&self.records, owned, &entity, &content);
             report.name = name.clone();
+            let tickets = content.head().tickets_of(name);
+            report.tickets = Vec::from_iter(tickets.map(|(step, own)| (step.clone(), own.clone())));
             report.wait = content.head().waits.get(name).cloned();
-            if let Some(wait) = &mut report.wait
-                && let Some(deadline) = reader
-                    .job_json::<Deadline>(name, &wait_row(&wait.name))
-                    .await?
-                && !deadline.sources.is_empty()
-            {
-                wait.takes_signal = true;
-                wait.name = Vec::from_iter(deadline.sources.iter().map(Source::name)).join(" or ");
+            let is_waiting = report.wait.is_some();
+            if let Some(wait) = &mut report.wait {
+                let row = wait_row(&wait.name);
+                match reader.job_json::<Deadline>(name, &row).await? {
+                    Some(Deadline { sources, .. }) if !sources.is_empty() => {
+                        wait.takes_signal = true;
+                        wait.name = Vec::from_iter(sources.iter().map(Source::name)).join(" or ");
+                    }
+                    // Only steps are pending, so this is no sleep.
+                    None if !report.tickets.is_empty() => report.wait = None,
+                    _ => {}
+                }
             }
-            if report.wait.is_some()
+            if is_waiting
                 && let Some((step, begun)) = reader.failing_step(name, self.node.now_ms()).await?
             {
                 report.timer.failures = begun.failures;

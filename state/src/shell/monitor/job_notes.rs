@@ -30,7 +30,7 @@ const CONDITIONS: [(List, &str, &str); 2] = [
 ];
 
 impl Monitor {
-    /// The task of every node. Only the owner of shard 0 has the lists.
+    /// The task of every node. Only the owner of shard 0 has the lists, and the queues of limits.
     pub(crate) async fn survey_job_notes(self: Arc<Self>) {
         loop {
             self.node.environment().sleep(INTERVAL).await;
@@ -54,6 +54,7 @@ impl Monitor {
                     tracing::warn!(node = %self.node.name(), "{reason}");
                 }
             }
+            self.limits.survey_limits().await;
         }
     }
 

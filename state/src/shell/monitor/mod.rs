@@ -12,6 +12,7 @@ use super::Shell;
 use super::custody::Custody;
 use super::gateway::Gateway;
 use super::indexes::Indexes;
+use super::limits::Limits;
 use super::node::Node;
 use super::scheduler::Scheduler;
 use super::shards::Shards;
@@ -28,12 +29,18 @@ pub(crate) struct Monitor {
     custody: Arc<Custody>,
     scheduler: Arc<Scheduler>,
     indexes: Arc<Indexes>,
+    limits: Arc<Limits>,
     /// The result of the last survey.
     latest: Mutex<Backlogs>,
 }
 
 impl Monitor {
-    pub(super) fn new(shell: &Shell, scheduler: &Arc<Scheduler>, indexes: &Arc<Indexes>) -> Self {
+    pub(super) fn new(
+        shell: &Shell,
+        scheduler: &Arc<Scheduler>,
+        indexes: &Arc<Indexes>,
+        limits: &Arc<Limits>,
+    ) -> Self {
         Self {
             node: shell.node.clone(),
             gateway: shell.gateway.clone(),
@@ -41,6 +48,7 @@ impl Monitor {
             custody: shell.custody.clone(),
             scheduler: scheduler.clone(),
             indexes: indexes.clone(),
+            limits: limits.clone(),
             latest: Mutex::default(),
         }
     }

@@ -13,6 +13,7 @@ use crate::engine::MIN_BACKOFF;
 use crate::engine::backlog::{Backlog, Failure, MIN_FAILURES};
 use crate::format::record::RecordKey;
 use crate::lock;
+use crate::wire::limits::LimitReport;
 
 /// How long a failure of a timer is reported: at least one timeout of its handler, and at most twice its longest backoff.
 const MIN_FAILURE_RETENTION: Duration = Duration::from_secs(40);
@@ -54,7 +55,26 @@ struct Recorder {
     log_reply_bytes: metrics::Gauge,
     /// The size and the age of each backlog.
     backlogs: [[metrics::Gauge; 2]; crate::engine::backlog::Background::ALL.len()],
+    node: String,
+    /// The limits that have had gauges.
+    limits: Mutex<std::collections::BTreeSet<String>>,
 }
+
+#[cfg(feature = "metrics")]
+const LIMIT_GAUGES: [(&str, &str); 3] = [
+    (
+        "funk_entities_limit_running",
+        "Steps that hold a place of a limit.",
+    ),
+    (
+        "funk_entities_limit_waiting",
+        "Steps that wait for a limit.",
+    ),
+    (
+        "funk_entities_limit_wait_seconds",
+        "How long the oldest of them has waited.",
+    ),
+];
 
 #[cfg(feature = "metrics")]
 impl Recorder {
@@ -77,6 +97,8 @@ impl Recorder {
             "Failed attempts to fire a timer."
         );
         Self {
+            node: node.to_string(),
+            limits: Mutex::default(),
             backlogs: crate::engine::backlog::Background::ALL.map(|work| {
                 let gauges = [
                     (
@@ -194,6 +216,30 @@ impl Metrics {
             for ([waiting, age], backlog) in recorder.backlogs.iter().zip(backlogs) {
                 waiting.set(backlog.waiting as f64);
                 age.set(backlog.age);
+            }
+        }
+    }
+
+    /// Takes the result of a survey of limits. The gauges of all others return to 0.
+    pub(crate) fn set_limits(&self, _reports: &[LimitReport]) {
+        #[cfg(feature = "metrics")]
+        if let Some(Recorder { node, limits, .. }) = &self.recorder {
+            let set = |limit: &str, values: [f64; 3]| {
+                for ((name, text), value) in LIMIT_GAUGES.into_iter().zip(values) {
+                    metrics::describe_gauge!(name, text);
+                    let labels = [("node", node.clone()), ("limit", limit.to_owned())];
+                    metrics::gauge!(name, &labels).set(value);
+                }
+            };
+            let present = _reports.iter().map(|report| report.name.clone()).collect();
+            let mut limits = lock(limits);
+            for gone in limits.difference(&present) {
+                set(gone, [0.0; 3]);
+            }
+            *limits = present;
+            for own in _reports {
+                let seconds = own.oldest_wait_ms.unwrap_or(0) as f64 / 1e3;
+                set(&own.name, [own.running as f64, own.waiting as f64, seconds]);
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod clock;
 pub(super) mod counters;
+pub(super) mod limits;
 pub(super) mod metrics;
 mod traffic;
 
@@ -10,14 +11,17 @@ use std::time::Duration;
 
 use funk::internal::extension::Watched;
 use funk::runtime::Environment;
-use funk::{Cluster, NodeId};
+use funk::{Cluster, NodeId, Request, ShardId};
 
 use crate::engine::Now;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::call_ids::CallIds;
+use crate::wire::limits::LimitCall;
+use crate::wire::{Call, SERVICE, decode_response};
 use clock::Clock;
 use counters::Counters;
+use limits::LimitNews;
 use metrics::Metrics;
 use traffic::Traffic;
 
@@ -26,6 +30,8 @@ use traffic::Traffic;
 pub(crate) const MAX_HOLD: Duration = Duration::from_secs(5);
 /// How long after the preparation of a move its shard's jobs stay held, because the drain has yet to begin (rule W17).
 pub(crate) const DEPARTURE_MARGIN: Duration = Duration::from_secs(1);
+/// After this time, a call that admits a step is repeated (rule W20).
+pub(crate) const LIMIT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -42,6 +48,7 @@ pub(crate) struct Settings {
 pub(crate) struct Node {
     pub(crate) settings: Settings,
     pub(crate) traffic: Traffic,
+    pub(crate) limits: LimitNews,
     started: OnceLock<Started>,
 }
 
@@ -62,6 +69,7 @@ impl Node {
         Self {
             settings,
             traffic: Traffic::default(),
+            limits: LimitNews::default(),
             started: OnceLock::new(),
         }
     }
@@ -95,6 +103,16 @@ impl Node {
     pub(crate) fn cluster(&self) -> Result<Cluster, Error> {
         let cluster = self.started.get().and_then(|node| node.watched.upgrade());
         cluster.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node has stopped"))
+    }
+
+    /// Makes a call about limits, and ignores its response. It must be safe to repeat.
+    pub(crate) async fn call_limits(&self, shard: ShardId, call: LimitCall) -> Result<(), Error> {
+        let request = Request::shard(shard, Call::Limits(call).encode()).service(SERVICE);
+        let request = request.idempotent().deadline(LIMIT_CALL_TIMEOUT);
+        let response = self.cluster()?.call(request).await;
+        let response =
+            response.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
+        decode_response(response.body).map(drop)
     }
 
     pub(super) fn name(&self) -> &NodeId {

@@ -191,6 +191,7 @@ impl Pipeline {
             .iter_mut()
             .for_each(|batch| batch.fence.epoch.0 -= offset);
         self.wake_receivers(batches);
+        self.wake_limits(batches);
         if applied.is_ok() {
             let changes = || batches.iter().flat_map(|batch| &batch.changes);
             node.metrics()

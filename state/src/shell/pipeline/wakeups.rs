@@ -1,14 +1,16 @@
-//! Wakes the receivers of the messages in a commit (rule E17).
+//! Wakes the receivers of the messages in a commit (rule E17), and the limits whose tickets it changes (rule W20).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Pipeline;
+use crate::format::index::SHARD;
 use crate::format::record::RecordKey;
 use crate::mutants::{Mutant, mutated};
 use crate::store::Batch;
 use crate::store::log::OnDelivery;
+use crate::wire::limits::{Changed, LimitCall};
 use crate::wire::{Call, SERVICE, Wake};
 
 /// Longer than a stall of a busy owner, because a lost wake-up can cost ten seconds.
@@ -48,10 +50,28 @@ impl Pipeline {
         }
     }
 
-    /// Wakes this node's receivers when its copy of the log has their messages. The sender's call could arrive before that.
+    /// Tells the owner of shard 0 about the tickets of a commit. If that is lost, its next scan finds them.
+    pub(super) fn wake_limits(&self, batches: &[Batch]) {
+        let (changed, node) = (Changed::in_batches(batches), self.node.clone());
+        let is_unreported = |cluster| !self.gateway.reports_deliveries(&cluster);
+        if !changed.0.is_empty() && node.cluster().is_ok_and(is_unreported) {
+            let call = async move { drop(node.call_limits(SHARD, LimitCall::Wake(changed)).await) };
+            drop(self.node.environment().spawn(call));
+        }
+    }
+
+    /// Wakes this node's receivers and limits when its copy of the log has their rows. The sender's call could arrive before that.
     pub(crate) fn wake_on_delivery(self: &Arc<Self>) -> OnDelivery {
         let pipeline = Arc::downgrade(self);
         Box::new(move |batches| {
+            if let Some(pipeline) = pipeline.upgrade()
+                && let Ok(shard) = pipeline.shards.get(SHARD)
+                && let changed = Changed::in_batches(batches)
+                && !changed.0.is_empty()
+                && shard.step(|shard| shard.epoch().is_some())
+            {
+                pipeline.node.limits.want_rounds(changed);
+            }
             let mut arrivals = batches.iter().flat_map(Batch::arrivals).peekable();
             if let Some(pipeline) = arrivals.peek().and_then(|_| pipeline.upgrade())
                 && let Ok(cluster) = pipeline.node.cluster()

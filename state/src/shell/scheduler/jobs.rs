@@ -20,6 +20,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::{Content, RecordKey};
 use crate::format::steps::{Progress, RETRY, VERSION};
+use crate::format::tickets::TicketState;
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
@@ -50,15 +51,17 @@ struct Run<'a> {
     class: Class,
 }
 
-/// What the owner commits to a job's entity between two attempts.
+/// What the owner commits to a job's entity by itself.
 enum Change {
     Wake,
     /// The record says why.
     Fail(Progress),
     Suspend,
     End,
-    StoreNotes,
+    AwaitRetry,
     ForgetUnhandled,
+    RemoveReleased,
+    RemoveTickets,
 }
 
 impl Change {
@@ -80,11 +83,20 @@ impl Change {
                 steps.begin_waiting(attempt).await?;
             }
             Self::End => steps.finish_job(attempt).await?,
-            Self::StoreNotes => steps.store_notes(attempt, None).await?,
+            Self::AwaitRetry => {
+                steps.store_notes(attempt, None).await?;
+                steps.writer.remove_tickets(job);
+            }
+            Self::RemoveReleased => steps.remove_released(attempt),
+            Self::RemoveTickets => steps.writer.remove_tickets(job),
             Self::ForgetUnhandled => steps.forget_unhandled(attempt).await?,
         }
         Ok(())
     }
+}
+
+fn has_tickets(content: &Content, attempt: &Attempt) -> bool {
+    content.head().tickets_of(&attempt.name).next().is_some()
 }
 
 impl Scheduler {
@@ -118,6 +130,11 @@ impl Run<'_> {
         self.record
             .step(|shard, hold| shard.set_job(hold, job))
             .ok()
+    }
+
+    async fn snapshot(&self) -> Option<Content> {
+        let records = &self.scheduler.records;
+        records.snapshot(self.owned, &self.entity).await.ok()
     }
 
     fn delete(&self) -> Option<()> {
@@ -200,9 +217,11 @@ impl Run<'_> {
             attempt.fails(Failed::WithNode);
             return self.failed(&attempt, LOST).await;
         }
-        let Ok(_place) = self.scheduler.due_jobs.try_acquire() else {
+        let place = self.scheduler.due_jobs.try_acquire();
+        // A job with a ticket may hold a place of its limit, for which others wait.
+        if place.is_err() && !has_tickets(&self.snapshot().await?, &attempt) {
             return self.defer();
-        };
+        }
         let attempt = Arc::new(attempt);
         let ended = tokio::select! {
             biased;
@@ -223,14 +242,15 @@ impl Run<'_> {
     async fn succeeded(&self, attempt: &Attempt) -> Option<()> {
         let mut record = self.read()?;
         let is_suspended = attempt.is_suspended();
-        let (retry, has_wait) = attempt.read(|state| (state.first_retry(), state.wait().is_some()));
+        let retry = attempt.read(|state| state.first_retry());
+        let has_wait = attempt.read(|state| state.wait().is_some() || state.places.has_waiting());
         // A step that fails keeps the job's record, where operators and the survey see it.
         if let Some((step, begun)) = retry
             && is_suspended
             && !has_wait
             && begun.error.is_some()
         {
-            if !self.apply(attempt, Change::StoreNotes).await? {
+            if !self.apply(attempt, Change::AwaitRetry).await? {
                 return self.delete();
             }
             record.await_retry(step, begun);
@@ -293,9 +313,20 @@ impl Run<'_> {
             self.note_progress();
             std::future::pending().await
         };
+        // Rule W19: the job may run for long before its next commit.
+        let releases = async {
+            while !mutated(Mutant::EndedStepKeepsPlace) {
+                attempt.until_place_is_released().await;
+                if self.apply(attempt, Change::RemoveReleased).await != Some(true) {
+                    break;
+                }
+            }
+            std::future::pending().await
+        };
         let result = tokio::select! {
             biased;
             result = self.call_handler(attempt) => result,
+            never = releases => never,
             never = recovery => never,
             never = progress => never,
         };
@@ -353,13 +384,13 @@ impl Run<'_> {
         if has_unhandled || attempt.read(|state| !state.errors.uncounted().is_empty()) {
             self.apply(attempt, Change::ForgetUnhandled).await?;
         }
-        let content = scheduler
-            .records
-            .snapshot(self.owned, &self.entity)
-            .await
-            .ok()?;
+        let content = self.snapshot().await?;
         if content.head().job_name(self.id).is_none() {
             return self.delete();
+        }
+        // Rule W19: the next attempt may be a day away.
+        if has_tickets(&content, attempt) && !mutated(Mutant::FailedAttemptKeepsPlace) {
+            self.apply(attempt, Change::RemoveTickets).await?;
         }
         let (mut how, step) =
             attempt.read(|state| (state.failure(), state.last_step().map(str::to_owned)));
@@ -410,21 +441,21 @@ impl Run<'_> {
         Some(())
     }
 
-    /// Completes once the entity has durably lost the job's id, or with `None` after a reset. Meanwhile it tells the attempt of signals.
+    /// Completes once the entity has durably lost the job's id, or with `None` after a reset. Meanwhile it tells the attempt of signals and admissions.
     async fn watch_entity(&self, attempt: &Attempt) -> Option<()> {
         let mut seen = Seen::default();
         loop {
             let topics = self.record.shard.await_news(&mut seen).await;
             self.record.step(|shard, hold| shard.check(hold)).ok()?;
             if topics.is_none_or(|topics| topics.contains(&self.entity.topic())) {
-                let content = self
-                    .scheduler
-                    .records
-                    .snapshot(self.owned, &self.entity)
-                    .await
-                    .ok()?;
+                let content = self.snapshot().await?;
                 if content.head().job_name(self.id).is_none() {
                     return Some(());
+                }
+                for (step, ticket) in content.head().tickets_of(&attempt.name) {
+                    if ticket.state == TicketState::Admitted {
+                        attempt.update(|state| state.admit_step(step));
+                    }
                 }
                 self.look_for_signals(attempt, &content).await;
             }

@@ -22,6 +22,7 @@ use super::gateway::Gateway;
 use super::indexes::Indexes;
 use super::inspector::Inspector;
 use super::inspector::import::with_key;
+use super::limits::Limits;
 use super::monitor::Monitor;
 use super::node::{DEPARTURE_MARGIN, Node, Settings};
 use super::pipeline::Pipeline;
@@ -32,6 +33,7 @@ use super::scheduler::Scheduler;
 use super::shards::memory::Memory;
 use super::shards::{Queues, Shards};
 use crate::format::head::Head;
+use crate::format::index::SHARD;
 use crate::format::record::RecordKey;
 use crate::lock;
 use crate::store::Store;
@@ -102,6 +104,7 @@ pub(crate) struct Server {
     pipeline: Arc<Pipeline>,
     scheduler: Arc<Scheduler>,
     indexes: Arc<Indexes>,
+    limits: Arc<Limits>,
     feed: Arc<Feed>,
     monitor: Arc<Monitor>,
     inspector: Inspector,
@@ -138,9 +141,11 @@ impl Server {
         });
         let scheduler = Arc::new(Scheduler::new(&shell));
         let indexes = Arc::new(Indexes::new(&shell));
+        let limits = Arc::new(Limits::new(&shell));
         Self {
-            monitor: Arc::new(Monitor::new(&shell, &scheduler, &indexes)),
+            monitor: Arc::new(Monitor::new(&shell, &scheduler, &indexes, &limits)),
             indexes,
+            limits,
             feed: Arc::new(Feed::new(&shell)),
             inspector: Inspector::new(&shell, &scheduler),
             queues: Mutex::new(Some(queues)),
@@ -177,6 +182,7 @@ impl Server {
             Box::pin(self.monitor.clone().survey_job_notes()),
             Box::pin(self.monitor.clone().report()),
             Box::pin(self.indexes.clone().maintain_indexes()),
+            Box::pin(self.limits.clone().admit_steps()),
             Box::pin(schedules::set_all(shell.clone())),
             Box::pin(self.feed.clone().maintain_feed()),
             Box::pin(self.feed.clone().run_handlers(shell.kinds.clone())),
@@ -200,6 +206,9 @@ impl Server {
             let now = self.shell.node.now();
             let shard = self.shell.shards.get_or_insert(gained.owned.shard);
             shard.step(|shard| shard.acquire(gained.owned.epoch, hot, now));
+            if gained.owned.shard == SHARD {
+                self.shell.node.limits.want_all_rounds();
+            }
         }
         let owned = self.shell.shards.matching(|shard| shard.epoch().is_some());
         self.shell.shards.owned.store(owned.len(), Relaxed);
@@ -242,6 +251,7 @@ impl Server {
                     | Call::Feed(_)
                     | Call::FailingTimers(_)
                     | Call::Index(_)
+                    | Call::Limits(_)
                     | Call::Wake(_)
                     | Call::Top
                     | Call::Inspect(
@@ -268,6 +278,7 @@ impl Server {
                 Box::pin(self.inspector.inspect(owned, &call.key, inspect)).await
             }
             Call::Index(index) => Box::pin(self.indexes.serve_index(owned, index)).await,
+            Call::Limits(call) => Box::pin(self.limits.serve_limits(owned, call)).await,
             Call::Feed(read) => Box::pin(self.feed.serve_reader(&call.guard, read)).await,
             Call::JobOutcome { kind, job, wait } => {
                 self.shell.kinds.by_name(&kind)?;

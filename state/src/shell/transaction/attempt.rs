@@ -15,9 +15,12 @@ use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
+use crate::types::step_limit::Limit;
 
 /// The longest sleep until a deadline. Deadlines follow the wall clock, which can be stepped, as when a test skips time.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
+/// How long a step waits for its limit before it is pending (rule W19).
+pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One attempt of a job, or of the handler of its failure.
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -76,6 +79,31 @@ impl Attempt {
     pub async fn next_due(&self) -> Due {
         self.until_due(AttemptState::next_announcement_ms).await;
         self.update(|state| state.announce(self.node.now_ms()))
+    }
+
+    /// Waits briefly for the limit of a step that has just become pending, which may spare the job a suspension.
+    ///
+    /// Returns whether the step should ask again. Cancel safe.
+    pub async fn await_admission(&self, step: &str, limit: &Limit) -> bool {
+        let limits = &self.node.limits;
+        // Behind the proxy, the job's other branches wait meanwhile.
+        let is_alone = self
+            .read(|state| state.places.queued().iter().eq([step]) && !state.has_running_tries());
+        if !is_alone || limits.is_contended(&limit.name) {
+            return false;
+        }
+        let due = self.until_due(|state| state.due_ms(Some(step)));
+        let environment = self.node.environment();
+        let is_due = environment.timeout(ADMISSION_TIMEOUT, due).await.is_some();
+        limits.set_contended(&limit.name, !is_due);
+        is_due
+    }
+
+    /// Completes when a step has ended without a commit, and still has its ticket.
+    pub(crate) async fn until_place_is_released(&self) {
+        let mut changes = self.state.subscribe();
+        let has_released = |state: &AttemptState| !state.places.released().is_empty();
+        _ = changes.wait_for(has_released).await;
     }
 
     /// Completes when no try of a step runs (rule W17).
@@ -141,6 +169,11 @@ impl Attempt {
     /// The program has abandoned a try.
     pub fn end_try(&self, step: &str) {
         self.update(|state| state.end_try(step));
+    }
+
+    /// The program has left a limited step without an outcome, so its place is free (rule W19).
+    pub fn leave_place(&self, step: &str) {
+        self.update(|state| state.leave_place(step));
     }
 
     /// The result of a step was not committed, so the attempt may try the step again.

@@ -6,7 +6,7 @@
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
 //! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
-//! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W17 |
+//! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W19 |
 
 pub(crate) mod access;
 pub(crate) mod attempt;

@@ -84,6 +84,7 @@ const SHELL_PARTS: &[&str] = &[
     "scheduler",
     "indexes",
     "feed",
+    "limits",
     "monitor",
     "inspector",
     "service",

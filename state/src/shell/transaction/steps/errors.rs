@@ -114,6 +114,7 @@ impl Steps<'_> {
         if let Some(plan) = plan {
             let message = error.as_ref().map(|error| error.message.clone());
             let is_retried = self.plan_retry(&attempt.name, step, message, plan).await?;
+            self.remove_ticket(attempt, step);
             attempt.end_try(step);
             if is_retried {
                 return Ok(true);

@@ -86,6 +86,7 @@ impl Steps<'_> {
         };
         self.put(job, KEPT, json(&kept))?;
         self.remove(job, KEEP);
+        self.writer.remove_tickets(job);
         self.writer.content.edit_head(|head| {
             rename(head, &map_of(job), kept_map_of(job));
             head.jobs.remove(job);

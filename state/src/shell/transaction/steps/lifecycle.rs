@@ -2,6 +2,7 @@
 
 use super::{FEATURE, json};
 use crate::format::steps::{RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row};
+use crate::format::tickets::{Ticket, TicketState};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::changes::JobChange;
@@ -56,10 +57,25 @@ impl Writer<'_> {
         if !mutated(Mutant::StepsOutliveJob) {
             self.clear(|head| head.maps.remove(&map_of(job)));
         }
+        self.remove_tickets(job);
         self.content.edit_head(|head| {
             head.waits.remove(job);
             head.jobs.remove(job);
         });
+    }
+
+    /// Removes the tickets of a job for whose steps the function returns `false` (rule W19).
+    pub(super) fn retain_tickets(&mut self, job: &str, keeps: impl Fn(&str, &Ticket) -> bool) {
+        if self.content.head().tickets_of(job).next().is_some() {
+            self.content.edit_head(|head| {
+                let tickets = &mut head.tickets;
+                tickets.retain(|(own, step), ticket| own != job || keeps(step, ticket));
+            });
+        }
+    }
+
+    pub(crate) fn remove_tickets(&mut self, job: &str) {
+        self.retain_tickets(job, |_, _| false);
     }
 
     /// Removes the steps of a kept job, if there is one.
@@ -73,6 +89,7 @@ impl Writer<'_> {
     /// Gives a job a new id. That ends its attempt (rule E19), and replaces its record by one that waits, or is due at once.
     pub(crate) fn renew_job(&mut self, job: &str, wait: Option<Wait>) {
         let id = JobId(self.records.node.new_id());
+        self.retain_tickets(job, |_, ticket| ticket.state != TicketState::Running);
         self.content.edit_head(|head| {
             head.jobs.insert(job.to_owned(), id);
             match wait {

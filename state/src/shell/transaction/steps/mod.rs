@@ -11,6 +11,7 @@
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
+//! | [`tickets`] | queues and admits limited steps |
 //! | [`results`] | begins and finishes steps |
 //! | [`signals`] | the signals and events that a job has yet to consume |
 //! | [`unread`] | those that it has left |
@@ -27,6 +28,7 @@ pub(crate) mod permits;
 pub(crate) mod replay;
 pub(crate) mod results;
 pub(crate) mod signals;
+mod tickets;
 mod unread;
 pub(crate) mod waits;
 

@@ -203,6 +203,7 @@ impl Steps<'_> {
                 .await?;
         }
         self.put(job, FAILURE, reason)?;
+        self.writer.remove_tickets(job);
         self.writer.renew_job(job, None);
         if mutated(Mutant::FailureUnreported) {
             self.end_job(job).await?;

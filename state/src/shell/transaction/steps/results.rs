@@ -11,6 +11,7 @@ use crate::shell::node::counters::Count;
 use crate::shell::transaction::access::check_row;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
+use crate::types::step_limit::Limit;
 use crate::wire::encode;
 
 /// How soon a try that a planned move holds up asks again (rule W17).
@@ -37,7 +38,7 @@ pub enum Step<T> {
     New(String, u32),
     /// It has failed before, and the job has gone on.
     Failed(StoredError),
-    /// It waits for its retry.
+    /// It waits for its retry, or for its limit.
     Pending,
 }
 
@@ -48,6 +49,7 @@ impl Steps<'_> {
         attempt: &Attempt,
         name: &str,
         caller: Caller,
+        limit: Option<&Limit>,
     ) -> Result<Step<State>, Error> {
         self.apply_queued().await?;
         self.check_usable(attempt, name)?;
@@ -70,8 +72,19 @@ impl Steps<'_> {
         let mark = self.get_own(attempt, &begun_row(name)).await?;
         let mark = mark.map(parse::<Begun>).transpose()?;
         if let Some(backoff) = self.backoff(mark.as_ref(), caller) {
+            self.keep_ticket(attempt, name);
             attempt.update(|state| state.defer_step(name, backoff));
             return Ok(Step::Pending);
+        }
+        match limit {
+            None => self.remove_ticket(attempt, name),
+            Some(limit) => {
+                self.check_limit(attempt, name, limit, caller != Caller::Job)?;
+                if !self.take_place(attempt, name, limit) {
+                    attempt.update(|state| state.queue_step(name));
+                    return Ok(Step::Pending);
+                }
+            }
         }
         if mark.is_none() || attempt.read(|state| state.errors.count(name) > 0) {
             self.note_going_on(attempt).await?;
@@ -154,6 +167,7 @@ impl Steps<'_> {
                 None => self.check_room(job, attempt.failure.is_some())?,
             }
             self.put_own(attempt, &step_row(name), result)?;
+            self.remove_ticket(attempt, name);
             attempt.update(|state| state.finish_step(name));
             self.count(Count::StepStored);
         }

@@ -238,15 +238,16 @@ impl Steps<'_> {
         Ok(Some(unread.source))
     }
 
-    /// Ends the attempt. The job runs again when its pending wait can be decided, or the first retry of a step is due.
+    /// Ends the attempt. The job runs again when its pending wait can be decided, the first retry of a step is due, or a limit admits one.
     pub(crate) async fn begin_waiting(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let job = &attempt.name;
+        let can_continue = self.suspend_tickets(attempt);
         let (retry, pending) = attempt.update(|state| (state.first_retry(), state.end_wait(None)));
         let retry_ms = retry.as_ref().map(|(_, begun)| begun.retry_ms);
         let mut waiting = retry.map(|(name, begun)| Wait {
             name,
             takes_signal: false,
-            until_ms: begun.retry_ms,
+            until_ms: crate::later(begun.retry_ms, Default::default()),
         });
         if let Some(wait) = pending {
             // The lock was released since the wait has looked.
@@ -260,7 +261,8 @@ impl Steps<'_> {
             waiting = (!has_winner || mutated(Mutant::SuspensionMissesSignal))
                 .then(|| wait.into_note(retry_ms));
         }
-        self.writer.renew_job(job, waiting);
+        self.writer
+            .renew_job(job, waiting.filter(|_| !can_continue));
         self.count(Count::WaitBegun);
         Ok(())
     }
