@@ -87,6 +87,10 @@ impl Branches {
         std::future::pending().await
     }
 
+    pub(super) fn is_aborted(&self) -> bool {
+        self.0.borrow().error.is_some()
+    }
+
     /// Completes when all operations are pending, or one has aborted the attempt.
     pub(super) async fn stopped(&self) -> Result<(), String> {
         let mut state = self.0.subscribe();

@@ -270,11 +270,13 @@ impl Drop for Unfinished<'_> {
             attempt,
             shell,
             racing,
+            branches,
             ..
         } = self.run;
         if let Some(since) = self.since
             && attempt.has_workflows
             && !attempt.is_suspended()
+            && !branches.is_aborted()
             && !lock(racing).iter().any(|step| step == self.name)
             && !mutated(Mutant::CutOffStepRunsAgain)
         {

@@ -19,7 +19,7 @@ use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::{Content, RecordKey};
-use crate::format::steps::{Progress, RETRY, VERSION};
+use crate::format::steps::{Progress, RETRY};
 use crate::format::tickets::TicketState;
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -175,13 +175,14 @@ impl Run<'_> {
             return Ok(None);
         };
         let reader = Reader::unlocked(&self.scheduler.records, self.owned, &self.entity, &content);
-        let has_rows = match content.head().steps(name).map_or(0, |map| map.len()) {
+        let rows = content.head().steps(name).map_or(0, |map| map.len());
+        let has_rows = match rows {
             0 => false,
             1 => reader.job_row(name, RETRY).await?.is_none(),
             _ => true,
         };
         let (failure, version) = match has_rows {
-            true => try_join(reader.failure(name), reader.job_json(name, VERSION)).await?,
+            true => try_join(reader.failure(name), reader.version(name, rows)).await?,
             false => (None, None),
         };
         let job = self
@@ -191,7 +192,7 @@ impl Run<'_> {
             name: name.clone(),
             number: job.attempt(),
             failure,
-            version: has_rows.then(|| version.unwrap_or(1)),
+            version,
             node: self.scheduler.node.clone(),
             id: self.id,
             has_workflows: self.scheduler.gateway.has_workflows(),

@@ -35,8 +35,8 @@ impl World {
     }
 
     async fn await_failed_job(&self) -> FailedJob {
-        until(async || !self.failed_jobs().await.is_empty()).await;
-        self.failed_jobs().await.remove(0)
+        self.await_no_job().await;
+        self.failed_jobs().await.pop().expect("the job is kept")
     }
 
     pub(super) fn warning(&self, name: &str) -> Option<String> {

@@ -10,6 +10,7 @@ mod following;
 mod imports;
 mod jobs;
 mod lagging;
+mod limits;
 mod messages;
 mod operators;
 mod processes;

@@ -133,3 +133,23 @@ fn w18_steps_without_marks_keep_their_ids_and_all_count_as_begun() {
         }
     });
 }
+
+#[test]
+fn w7_an_attempt_that_the_library_ends_uses_up_no_try_of_its_other_steps() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let slow = job.step_with_options("slow", StepOptions::new(), |own| {
+                effect(own.number);
+                std::future::pending::<Result<(), BoxError>>()
+            });
+            let twice = async {
+                job.sleep("twice", SECOND).await?;
+                Ok(job.sleep("twice", SECOND).await?)
+            };
+            tokio::try_join!(biased; slow, twice).map(drop)
+        });
+        world.order().await;
+        assert_eq!(effects(3).await, ["1", "1", "1"]);
+    });
+}

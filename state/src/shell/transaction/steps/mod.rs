@@ -42,7 +42,7 @@ use super::attempt::Attempt;
 use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, State};
-use crate::format::steps::{FAILURE, RETRY, SHARED_MAP, map_of};
+use crate::format::steps::{EXHAUSTED, FAILURE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of};
 use crate::lock;
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
@@ -94,6 +94,19 @@ impl Reader<'_> {
     pub(crate) async fn failure(&self, job: &str) -> Result<Option<String>, Error> {
         let row = self.job_row(job, FAILURE).await?;
         Ok(row.map(|row| String::from_utf8_lossy(&row.data).into_owned()))
+    }
+
+    /// The version under which a job with so many rows began (rule W16). `None` if its code has stored nothing yet.
+    pub(crate) async fn version(&self, job: &str, rows: u64) -> Result<Option<u32>, Error> {
+        const WITHOUT_CODE: [&str; 4] = [FAILURE, RESUMED, EXHAUSTED, RETRY];
+        let stored = self.job_json(job, VERSION).await?;
+        if stored.is_some() || rows > WITHOUT_CODE.len() as u64 {
+            return Ok(stored.or(Some(1)));
+        }
+        let (map, items) = (map_of(job), Items::all());
+        let rows = self.items(&map, &items, WITHOUT_CODE.len()).await?;
+        let is_by_code = |item: &[u8]| WITHOUT_CODE.iter().all(|own| own.as_bytes() != item);
+        Ok(rows.iter().any(|(item, _)| is_by_code(item)).then_some(1))
     }
 
     /// One that cannot be read counts as the default, which gives nothing up.
