@@ -24,7 +24,7 @@ const SEARCHES = {
   'point in time recovery': 'operating/archive',
   'change data capture': 'building/changes',
   'actor': 'building/entities',
-  'rate limit': 'building/http',
+  'rate limit': 'building/step-limits',
   'cron': 'building/entities',
   'websocket': 'building/rooms',
   'kubernetes': 'operating/production',

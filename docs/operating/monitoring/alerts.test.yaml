@@ -187,3 +187,18 @@ tests:
       - expr: *conditions
         eval_time: 25m
         exp_samples: []
+
+  - name: of three queues of limits, one grows, one drains, and one is served quickly
+    interval: 1m
+    input_series:
+      - { series: 'funk_entities_limit_waiting{job="shop",limit="grows"}', values: 0+10x40 }
+      - { series: 'funk_entities_limit_wait_seconds{job="shop",limit="grows"}', values: 0+60x40 }
+      - { series: 'funk_entities_limit_waiting{job="shop",limit="drains"}', values: 500-10x40 }
+      - { series: 'funk_entities_limit_wait_seconds{job="shop",limit="drains"}', values: 0+60x40 }
+      - { series: 'funk_entities_limit_waiting{job="shop",limit="quick"}', values: 10x40 }
+      - { series: 'funk_entities_limit_wait_seconds{job="shop",limit="quick"}', values: 5x40 }
+    promql_expr_test:
+      - expr: count by (alertname, limit) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="FunkLimitQueueGrows",limit="grows"}', value: 1 }

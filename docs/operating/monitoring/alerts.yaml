@@ -235,6 +235,16 @@ groups:
         annotations:
           summary: "Jobs wait to start on {{ $labels.node }}"
           description: "`funk state jobs` shows which run and which wait. Add nodes, or let more jobs run at once."
+      - alert: FunkLimitQueueGrows
+        expr: >-
+          sum by (job, limit) (funk_entities_limit_waiting) >= sum by (job, limit) (funk_entities_limit_waiting offset 15m)
+          and max by (job, limit) (funk_entities_limit_wait_seconds) > 900
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Steps wait long for the limit {{ $labels.limit }}, and its queue does not shrink"
+          description: "`funk state limits` shows its numbers, and whether it is paused. `--set` raises them, and `--unset` ends a pause."
       - alert: FunkOverloaded
         expr: funk_condition{condition="overload"} == 1
         for: 5m
