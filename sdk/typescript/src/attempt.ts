@@ -22,6 +22,8 @@ const PERMITTED = 200;
 const MAX_REASON_CHARACTERS = 1024;
 /** How long an attempt waits for the steps of one that was stopped. An action may ignore its signal, and hang. */
 const MAX_OVERLAP_WAIT_MS = 30_000;
+/** For so long after the end of a limited step, its queued siblings keep the attempt running. One of them is likely to get its place. */
+const ADMISSION_MS = 1000;
 
 /** An action throws this to run again, although nothing has failed. */
 export const NOT_YET = Symbol('not yet');
@@ -82,6 +84,10 @@ export class Attempt {
   /** How many of the actions have a step or a wait of their own open. */
   #blocked = 0;
   readonly #steps = new Set<string>();
+  /** How many of the steps have a limit. */
+  #limited = 0;
+  /** Set while they keep the attempt running. */
+  #lingering: NodeJS.Timeout | undefined;
   #wait: string | undefined;
   /** Set while an `updateOnce` runs. A commit of another branch would take its lock. */
   #update: Promise<void> | undefined;
@@ -230,7 +236,7 @@ export class Attempt {
 
   /** Whether all branches wait. */
   #isIdle(): boolean {
-    return !this.#failure && this.#pending.size + this.#blocked >= this.#open && ![...this.#pending.values()].some((canContinue) => canContinue());
+    return !this.#failure && !this.#lingering && this.#pending.size + this.#blocked >= this.#open && ![...this.#pending.values()].some((canContinue) => canContinue());
   }
 
   /** Returns when a pending operation should ask again, or `cancel` has aborted. Ends the attempt if all are pending. */
@@ -287,6 +293,7 @@ export class Attempt {
   async step<R>(plan: StepPlan<R>): Promise<R> {
     if (plan.policy) this.requireWorkflows();
     if (plan.retry) this.requireTries('the option retry');
+    if (plan.limit) this.#checkMayQueue(plan.name);
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
     const misuse = this.#replay.misuse('steps', plan.name);
     if (misuse) this.abort(misuse);
@@ -295,12 +302,46 @@ export class Attempt {
       // Another branch may have been using the proxy when this step was called.
       const stored = this.#replay.result(plan.name);
       while (stored && (await this.session.awaitCalls()));
-      const result = await (stored && this.#canReplay() ? this.decodeResult(plan.name, bodyOf(stored), plan) : this.#runTries(plan));
+      const result = await (stored && this.#canReplay() ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan) : this.#runTries(plan));
       this.#replay.noteEnded('steps', plan.name);
       return result;
     } finally {
       this.#steps.delete(plan.name);
     }
+  }
+
+  #checkMayQueue(name: string): void {
+    const caller = this.#caller();
+    if (!caller) return this.requireTries('the option limit');
+    const error = excuse(new TypeError(`the step "${name}" has a limit, and could deadlock inside another step; put the limit on the outer step`));
+    // An action that catches the error must not store a result without this step.
+    for (let outer: Try | undefined = caller; outer; outer = outer.caller) outer.transaction.failure ??= { error };
+    this.abort(error);
+  }
+
+  /** Runs the tries of a step that has a limit. */
+  async #runQueued<R>(plan: StepPlan<R>): Promise<R> {
+    this.#limited++;
+    try {
+      return await this.#runTries(plan);
+    } catch (error) {
+      if (error === ENDED || plan.lost?.aborted) await this.#leaveLimit(plan.name);
+      throw error;
+    } finally {
+      clearTimeout(this.#lingering);
+      const stopLingering = () => {
+        this.#lingering = undefined;
+        this.#notify();
+      };
+      this.#lingering = --this.#limited > 0 ? setTimeout(stopLingering, ADMISSION_MS).unref() : undefined;
+    }
+  }
+
+  /** The step has no outcome. Other steps may keep the attempt running for long, before its end would free the place. */
+  async #leaveLimit(name: string): Promise<void> {
+    const { session } = this;
+    // If this fails, so does the attempt's next request.
+    if (!session.controller.isAborted && isValidName(name)) await session.leaveLimit(this.path('steps', name)).catch(() => {});
   }
 
   async #runTries<R>(plan: StepPlan<R>): Promise<R> {
@@ -334,8 +375,8 @@ export class Attempt {
   /** Asks the proxy for a step's outcome, and runs its action if it has none. */
   async #runTry<R>(plan: StepPlan<R>, { caller, cancel, update, isFirst }: Call): Promise<{ result: R } | Raised | 'pending' | 'retried'> {
     const { session, setup } = this;
-    const { name } = plan;
-    const query = setup.hasTries ? '?errors=true&tries=true' : setup.hasWorkflows ? '?errors=true' : '';
+    const { name, limit } = plan;
+    const query = setup.hasTries ? `?errors=true&tries=true${limit ? `&${limit}` : ''}` : setup.hasWorkflows ? '?errors=true' : '';
     const begin = () => session[isFirst ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
     this.#due.forget(name);
     const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
@@ -363,9 +404,9 @@ export class Attempt {
   }
 
   /** The reply that the proxy would give to the beginning of a step, if a permit proves that. */
-  #beginWithPermit<R>({ name, policy, timeout, retry, isUpdate }: StepPlan<R>): Reply | undefined {
+  #beginWithPermit<R>({ name, policy, timeout, retry, limit, isUpdate }: StepPlan<R>): Reply | undefined {
     const id = this.#permits?.take(name);
-    if (id === undefined || policy || timeout || retry || isUpdate) return undefined;
+    if (id === undefined || policy || timeout || retry || limit || isUpdate) return undefined;
     // A step in a race or inside another is never the only open operation.
     if (this.#open > 1 || !this.#canReplay() || this.#replay.result(name)) return undefined;
     return isValidName(name) ? { status: BEGUN, text: `${id} 1` } : undefined;

@@ -19,6 +19,7 @@ export { nodeHandler, ownership, withEntity } from './handlers.js';
 export type { Job, JobOptions, Race, RaceStep, ResultOptions, StepOptions } from './job.js';
 export type { Key } from './keys.js';
 export { Kind, type HonoLike, type KeyIn } from './kind.js';
+export { Limit, type LimitOptions } from './limits.js';
 export { message, type Message, type MessageOptions, type MessageType, type Rejection } from './messages.js';
 export { transaction, type TransactionOptions } from './outside.js';
 export type { Found, Index, Page, Prefix, Query } from './queries.js';

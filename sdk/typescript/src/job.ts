@@ -9,6 +9,7 @@ import { excuse, JobFailed } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
+import type { Limit } from './limits.js';
 import { bodyOf, type Body, type Stored } from './protocol.js';
 import { resultJson, type Reading } from './results.js';
 import type { Session } from './session.js';
@@ -44,6 +45,8 @@ export interface StepOptions<R> extends RetryPolicy, ResultOptions<R> {
   timeout?: number | undefined;
   /** Gets the original error of each try. Returns `false` to stop, `true` for the usual backoff, or a delay in seconds. `attempts` still applies. */
   retry?: ((error: unknown, tryNumber: number) => boolean | number) | undefined;
+  /** Each try queues until this limit admits it. The `timeout` does not run meanwhile. Such a step cannot be inside another. */
+  limit?: Limit | undefined;
 }
 
 /** A step of a race, with its options. Its codec is that of the race by default. */
@@ -72,11 +75,13 @@ function readingOf<R>(options: Codec<R> | ResultOptions<R>): Reading<R> {
 }
 
 function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOptions<R>, defaultCodec = resultJson as Codec<R>): StepPlan<R> {
-  const { codec = defaultCodec, migrate, timeout, retry, attempts, backoff, maxBackoff, ...others } = options;
-  for (const other of Object.keys(others)) throw new TypeError(`a step has no ${other}; use attempts, backoff, maxBackoff, timeout, retry, migrate and codec`);
+  const { codec = defaultCodec, migrate, timeout, retry, limit, attempts, backoff, maxBackoff, ...others } = options;
+  for (const other of Object.keys(others)) throw new TypeError(`a step has no ${other}; use attempts, backoff, maxBackoff, timeout, retry, limit, migrate and codec`);
   if (timeout !== undefined && !(typeof timeout === 'number' && timeout > 0)) throw new TypeError(`the timeout of the step "${name}" must be a number of seconds above 0`);
   if (retry !== undefined && typeof retry !== 'function') throw new TypeError(`the option retry of the step "${name}" must be a function of the error and the try's number`);
-  return { name, action, codec, migrate, timeout, retry, policy: retries({ attempts, backoff, maxBackoff }) };
+  // Not `instanceof`, because a program may load both builds of this package.
+  if (limit !== undefined && typeof limit?.parameters !== 'string') throw new TypeError(`the option limit of the step "${name}" must be a Limit`);
+  return { name, action, codec, migrate, timeout, retry, limit: limit?.parameters, policy: retries({ attempts, backoff, maxBackoff }) };
 }
 
 /**

@@ -290,6 +290,12 @@ export class Session {
     return this.#commitSent(this.own, operation('DELETE', '/waits'), COMMIT);
   }
 
+  /** Gives up the place of a step, or its turn in the queue. The open transaction stays as it is. */
+  async leaveLimit(stepPath: string): Promise<void> {
+    this.checkOpen(this.own);
+    await this.#call(this.own, [operation('DELETE', `${stepPath}/place`)], sendStep);
+  }
+
   #commitSent(caller: Transaction, ...operations: string[]): Promise<Reply> {
     const transaction = this.#urlTarget(caller);
     if (transaction.isLocked) return this.#end(caller, 'commit', ...operations);

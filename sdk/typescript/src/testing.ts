@@ -163,7 +163,9 @@ export class Cluster {
   }
 
   /**
-   * Waits until a job sleeps, waits or backs off in a step, and lets that time pass. `name` chooses the sleep, wait or step.
+   * Waits until a job sleeps, waits, backs off or queues for a limit, and lets that time pass. `name` chooses the sleep, wait or step.
+   *
+   * For a queued step, one period of the limit's rate passes, which refills the rate. The limit's concurrency still applies.
    *
    * The job continues in the background. Fails with 404 if it has ended, or does not wait within 30 s.
    */
@@ -177,7 +179,7 @@ export class Cluster {
       if (skipped?.status === 204) return;
       if (found?.status === 404) break;
     }
-    throw new FunkError(404, `the job ${job} has ended, or does not wait for ${name ?? 'anything'}`);
+    throw new FunkError(404, `the job ${job} has ended, or does not wait for ${name ?? 'a signal, a time, a retry or a limit'}`);
   }
 
   /** Begins a transaction on the entity's owner, and returns its URL. */

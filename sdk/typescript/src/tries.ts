@@ -20,7 +20,9 @@ export interface StepPlan<R> extends Reading<R> {
   action: (id: string, signal: AbortSignal) => Promised<R>;
   /** The parameters of its policy for retries, if it has one. */
   policy?: string | undefined;
-  /** The limit of each try, in seconds. */
+  /** The parameters of its limit, if it has one. */
+  limit?: string | undefined;
+  /** The timeout of each try, in seconds. */
   timeout?: number | undefined;
   retry?: ((error: unknown, tryNumber: number) => boolean | number) | undefined;
   /** Whether it is an `updateOnce`. No other branch commits while it runs. */

@@ -1,10 +1,11 @@
 // The program of jobs.test.mjs. /KIND/KEY calls methods of an entity in one transaction, and responds with their results.
 import express from 'express';
 import { attach, JobFailed } from 'funk-cluster';
+import { queues } from './limited.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
 
-const kinds = [trials, guarded, lenient, sales, chats];
+const kinds = [trials, guarded, lenient, queues, sales, chats];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
 app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));

@@ -1,10 +1,10 @@
-// Tries, kept jobs, unread signals, versions and the manual's patterns, behind the real proxy.
+// Tries, limits, kept jobs, unread signals, versions and the manual's patterns, behind the real proxy.
 import assert from 'node:assert/strict';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
-import { Kind } from 'funk-cluster';
+import { Kind, Limit } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
 import { startCluster, until } from './cluster.mjs';
 
@@ -143,6 +143,48 @@ test('a job without marks repeats no stored step after the retries of another', 
   const entity = create('guarded');
   await entity.start('reordered', { attempts: 2, backoff: 0.001 });
   assert.deepEqual(await entity.result('reordered'), ['stored', 'new 3']);
+});
+
+test('steps reach their concurrency and that of their keys, and no more', async () => {
+  assert.deepEqual(await create('queue').run('bounded'), [3, 2]);
+});
+
+test('each of more steps than an entity can queue runs once', async () => {
+  assert.deepEqual(await create('queue').run('many'), [70, 70]);
+});
+
+test('a limited step uses no permit, and the timeout of a race ends its time in the queue', async () => {
+  assert.equal(await create('queue').run('late'), true);
+});
+
+test('a retry counts, and skipped time refills a rate', async () => {
+  const queue = create('queue');
+  await queue.start('retried', { attempts: 1 });
+  // Only a retry that has queued has time to skip.
+  await queue.notes(1);
+  await cluster.skipWait('queue', queue.key, 'retried', 'flaky');
+  assert.equal(await queue.result('retried'), 2);
+});
+
+test('a limited step inside another ends the attempt without using one up', async () => {
+  assert.deepEqual(await create('queue').run('nested'), ['attempt', 'attempt', 'attempt']);
+  await until(() => cluster.logs().includes('put the limit on the outer step'));
+});
+
+for (const job of ['error', 'timeout', 'race', 'fail']) {
+  test(`a step without a result frees its place while its attempt continues: ${job}`, async () => {
+    const queue = create('queue');
+    await queue.transact(['startJob', 'next'], ['startJob', job, { attempts: 1 }]);
+    assert.equal(await queue.result('next'), 'has run');
+    if (job === 'fail') assert.deepEqual(await queue.notes(1), ['undone']);
+  });
+}
+
+test('an invalid limit fails at once', () => {
+  const invalid = [{ concurrency: 0 }, { concurrency: 1.5 }, { concurrency: '1' }, { perKey: 10_001 }, { per_key: 1 }, { rate: 5 }, { rate: [0, 1] }, { rate: [1, NaN] }, { rate: [1, 0.001] }, { rate: [1, 32 * 86_400] }];
+  for (const options of invalid) assert.throws(() => new Limit('mail', options), TypeError, JSON.stringify(options));
+  for (const name of ['', 'a b', 'mail\n', 'x'.repeat(65), undefined]) assert.throws(() => new Limit(name), /name of a limit/);
+  for (const key of ['é'.repeat(65), undefined]) assert.throws(() => new Limit('mail').key(key), /key of a limit/);
 });
 
 async function leaveUnread(kind) {

@@ -99,6 +99,8 @@ await job.step('a', (id: string, signal: AbortSignal) => signal.aborted);
 await job.step('a', () => 1, { migrate: () => 'one' });
 // @ts-expect-error: neither a decision nor a delay
 await job.step('a', () => 1, { retry: () => 'later' });
+// @ts-expect-error: the name of a limit is no limit
+await job.step('a', () => 1, { limit: 'mail' });
 // @ts-expect-error: the step of a race has no action
 await job.race('a', { steps: { first: { timeout: 1 } } });
 // @ts-expect-error: not an order

@@ -16,6 +16,7 @@ from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot, transaction
 from ._errors import GiveUp, JobFailed, StepConflict, StepTimeout
 from ._job import AsyncJob, Job, Winner
 from ._kind import Kind
+from ._limits import Limit
 from ._messages import Call, message
 from ._query import Found, Index, Page, QueryError
 from ._rejections import Rejection
@@ -46,6 +47,7 @@ __all__ = [
     "Job",
     "JobFailed",
     "Kind",
+    "Limit",
     "Log",
     "LogEnded",
     "LogTrimmed",

@@ -4,9 +4,9 @@ import asyncio
 import json
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, InvalidStateError
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Any, Literal, NoReturn
 
 from . import _running, _wire
@@ -33,6 +33,8 @@ MAX_RESULT_BYTES = 512 << 10
 POLL_INTERVAL = 0.1
 # For so long a wait in a task of its own keeps the attempt running, because another branch may be on its way to a step.
 BRANCH_TIME = 2
+# For so long after the end of a limited step, its queued siblings keep the attempt running. One of them is likely to get its place.
+ADMISSION_TIME = 1
 # How long a step waits to be cancelled as it was in an earlier attempt.
 CUT_OFF_TIME = 10
 
@@ -72,6 +74,9 @@ class Attempt:
         self._lock = threading.RLock()
         self._steps: set[str] = set()
         self._wait: str | None = None
+        # Those of the steps that have a limit, and until when they keep the attempt running.
+        self._limited: set[str] = set()
+        self._lingers_until = 0.0
         # Only one of the steps that back off watches the attempt. Otherwise each change would wake them all.
         self._watching = Mutex(is_fair=True)
         self._due = Due(session, self._wake)
@@ -207,6 +212,8 @@ class Attempt:
         def is_idle() -> bool:
             if is_branch and not self._has_returned and time.monotonic() < self._branches.active_at + BRANCH_TIME:
                 return False
+            if time.monotonic() < self._lingers_until and may_ask():
+                return False
             return self._branches.are_all_pending and not (is_due() or session.is_busy or self._is_abandoned(lost))
 
         def may_ask() -> bool:
@@ -265,10 +272,12 @@ class Attempt:
                     self.require_workflows()
                 if options.retry:
                     self.require_tries("`retry`")
+                if options.limit:
+                    self._check_may_queue(name)
                 self._steps.add(name)
                 self._replayed_errors.discard(name)
             try:
-                async with self._branches.turn() if is_update else nullcontext():
+                async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
                     data = await self._outcome(name, path, action, model, options, lost, permit)
                 self._replay.note_ended("steps", name)
                 return self.decode(model, data, has_version=True, migrate=options.migrate)
@@ -282,6 +291,37 @@ class Attempt:
                 self._steps.remove(name)
                 self._recorded.discard(name)
 
+    def _check_may_queue(self, name: str) -> None:
+        if isinstance(outer := self._session.current, Try):
+            # An action that catches the error must not store a result without this step.
+            outer.failure = FunkError(EXCUSED, f"the step {name!r} has a limit, and could deadlock inside the step {outer.name!r}; put the limit on the outer step")
+            raise outer.failure
+        self.require_tries("`limit`")
+
+    @asynccontextmanager
+    async def _queued(self, name: str, path: str) -> AsyncIterator[None]:
+        """Surrounds all tries of a step that has a limit."""
+        self._limited.add(name)
+        try:
+            yield
+        except (asyncio.CancelledError, Suspended):
+            # The attempt may continue for long before its next commit, or its end, would free the place.
+            if not self._session.is_waiting:
+                await shielded(self._leave_limit(path))
+            raise
+        finally:
+            with self._lock:
+                self._limited.remove(name)
+                self._lingers_until = time.monotonic() + ADMISSION_TIME if self._limited else 0
+
+    async def _leave_limit(self, path: str) -> None:
+        session = self._session
+        # In turn, so that it cannot follow a suspension. A failure stays in the session, and ends the attempt at its next request.
+        async with self._branches.turn():
+            if not (session.is_waiting or session.failure):
+                with suppress(FunkError):
+                    await self._run(session, session.leave_limit(path))
+
     def _take_replayed(self, name: str) -> bytes | None:
         return self._replay.take_result(name) if self._session.current.is_settled else None
 
@@ -293,7 +333,7 @@ class Attempt:
     async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes:
         """Tries the step until it has a result, or an error that the job gets."""
         session = self._session
-        begin = path + "?errors=true" * session.has_workflows + "&tries=true" * session.has_tries
+        begin = path + "?errors=true" * session.has_workflows + "&tries=true" * session.has_tries + (options.limit._query() if options.limit else "")
         async with self._branches.turn():
             # Another branch may have had the turn when this step was called.
             if (data := self._take_replayed(name)) is not None:

@@ -155,6 +155,7 @@ class Job(BaseJob[V], Entity[V]):
         - `retry(error, try_number)` also makes it retry. It returns False to stop, True for the usual backoff, or a delay.
         - `timeout` ends a try with `StepTimeout`. It cancels a task. A thread runs on, but can no longer use the entity.
         - `migrate(version, data)` converts the JSON of a result that an earlier version of the job has stored.
+        - With a `limit`, each try queues until that `Limit` admits it. The `timeout` does not run meanwhile. Such a step cannot be inside another.
         """
         return _complete(self._attempt.step(name, action, model, Options.parse(options)))
 

@@ -421,6 +421,10 @@ class Session:
         self._due_callbacks += callbacks
         return reply
 
+    def leave_limit(self, step_path: str) -> Steps[None]:
+        """Gives up the place of a step, or its turn in the queue. The open transaction stays as it is."""
+        yield from self._call([operation("DELETE", f"{step_path}/place")])
+
     def _commit_changes(self, operations: list[str]) -> Steps[dict[str, Any]]:
         """The last operation ends the transaction. Returns its reply."""
         # A wait leaves the commit to the response, which the mark would fail.

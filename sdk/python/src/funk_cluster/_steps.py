@@ -11,6 +11,7 @@ from typing import Any, Unpack
 from pydantic_core import to_json
 
 from ._errors import reason_to_give_up
+from ._limits import Limit
 from ._schema import PREFIX, Migrate
 from ._tasks import logger
 from ._times import Duration, Retries, retry_policy, seconds
@@ -24,11 +25,12 @@ Retry = Callable[[Exception, int], bool | Duration]
 
 
 class StepOptions(Retries, total=False):
-    """A policy for retries, the `timeout` of each try, a function that decides on each `retry`, and one to `migrate` an older result."""
+    """A policy for retries, the `timeout` of each try, a function that decides on each `retry`, one to `migrate` an older result, and a `limit`."""
 
     timeout: Duration | None
     retry: Retry | None
     migrate: Migrate | None
+    limit: Limit | None
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,7 @@ class Options:
     timeout: float | None = None
     retry: Retry | None = None
     migrate: Migrate | None = None
+    limit: Limit | None = None
     # The policy does not apply to these errors.
     unretried: tuple[type[Exception], ...] = ()
 
@@ -46,12 +49,14 @@ class Options:
         if not options:
             return NO_OPTIONS
         if unknown := sorted(options.keys() - StepOptions.__optional_keys__):
-            raise TypeError(f"a step has no option {unknown[0]}; use attempts, backoff, max_backoff, timeout, retry and migrate")
+            raise TypeError(f"a step has no option {unknown[0]}; use attempts, backoff, max_backoff, timeout, retry, migrate and limit")
         timeout = None if (duration := options.get("timeout")) is None else float(seconds(duration))
         if timeout is not None and not timeout > 0:
             raise ValueError("the timeout of a step must be positive")
+        if not isinstance(limit := options.get("limit"), Limit | None):
+            raise TypeError(f"the limit of a step must be a Limit, not {type(limit).__name__}")
         policy = retry_policy({name: value for name, value in options.items() if name in Retries.__optional_keys__})
-        return Options(policy, None if timeout == float("inf") else timeout, options.get("retry"), options.get("migrate"))
+        return Options(policy, None if timeout == float("inf") else timeout, options.get("retry"), options.get("migrate"), limit)
 
     def parameters_after(self, error: Exception, try_number: int) -> Mapping[str, str]:
         """The parameters of the request that reports this error. Without any, the proxy does not retry the step."""

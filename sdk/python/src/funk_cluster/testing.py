@@ -103,7 +103,9 @@ class Cluster(Client):
         self._transact(entity, operation("GET", timer), rollback)
 
     def skip_wait(self, kind: Kind | str, key: Key, job: str, name: str | None = None, *, timeout: float = 30) -> None:
-        """Waits until a job sleeps, waits or backs off in a step, and lets that time pass. `name` chooses the sleep, wait or step.
+        """Waits until a job sleeps, waits, backs off or queues for a limit, and lets that time pass. `name` chooses the sleep, wait or step.
+
+        For a queued step, one period of the limit's rate passes, which refills the rate. The limit's concurrency still applies.
 
         The job continues in the background. Raises `FunkError` with 404 if it has ended, or does not wait within `timeout` seconds.
         """
@@ -115,7 +117,7 @@ class Cluster(Client):
             if skipped["status"] != 404:
                 return
             if found["status"] == 404 or time.monotonic() >= deadline:
-                raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'anything'}")
+                raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'a signal, a time, a retry or a limit'}")
             time.sleep(POLL_INTERVAL)
 
     def check_signals(self) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import limited
 import payments
 import processes
 import tries
@@ -65,7 +66,7 @@ notes = Kind("note")
 unregistered = Kind("unregistered")
 lists = Kind("list", Cart, version=2, migrate=from_v1)
 failed_pages: list[object] = []
-KINDS = [carts, stock, notes, lists, *payments.KINDS, *processes.KINDS, *tries.KINDS]
+KINDS = [carts, stock, notes, lists, *limited.KINDS, *payments.KINDS, *processes.KINDS, *tries.KINDS]
 
 
 @unregistered.on(Note)
