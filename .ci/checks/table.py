@@ -415,6 +415,15 @@ FULL = [
         load=Load.CLOCK, after=("optimised",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL), tools=("node",),
     ),
     full(
+        "step-limits",
+        "a provider sees the limit of the mail example in each language: through faults, and at least 90 % of it under a backlog",
+        """.ci/tool step_limits python "$optimised" --released "$released"
+        .ci/tool step_limits typescript "$optimised" --released "$released"
+        .ci/tool step_limits rust "$examples/mail" """,
+        load=Load.IDLE, after=("build", "optimised", "released"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
+        paths=(".ci/checks/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
+    ),
+    full(
         "job-faults",
         "the model of jobs catches a deliberate fault of each of its six promises",
         """.ci/tool mutants --build-program

@@ -53,7 +53,7 @@ def prepare(options: Options) -> None:
 
 
 def types(_: Options) -> None:
-    sources = ["sdk/python/src", TESTS, "sdk/python/hatch_build.py", *(f"examples/python/{example}" for example in EXAMPLES)]
+    sources = ["sdk/python/src", TESTS, "sdk/python/hatch_build.py", *(f"examples/python/{example}" for example in (*EXAMPLES, "mail"))]
     run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", *sources, cwd=ROOT)
     # Without Node and this variable, pyright would download Node, and look for a newer version of itself.
     provide("node")

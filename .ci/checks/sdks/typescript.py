@@ -120,7 +120,7 @@ def quickstart(copy: Copy, options: Options) -> None:
     copy.run_test("quickstart", {"PACKAGES": packages, "WITH_CHAOS": "1" if options.chaos else ""})
 
 
-def build_shop_and_room(copy: Copy) -> Path:
+def build_examples(copy: Copy) -> Path:
     example = copy.example("examples/typescript", "*.ts", "*.json")
     run("npm", "run", "--silent", "--prefix", example, "build")
     return example
@@ -136,7 +136,7 @@ def examples(copy: Copy, options: Options) -> None:
     remove(documents / ".funk-dev")
     run(*TIMEOUT, "npm", "test", "--prefix", documents, env=variables)
     provide("postgresql")
-    example = build_shop_and_room(copy)
+    example = build_examples(copy)
     for name in ("shop", "room"):
         for wrapper in ((), (*TOOL, "programs.with_postgresql")):
             remove(example / ".funk-dev")
@@ -160,7 +160,7 @@ def servers(copy: Copy, options: Options) -> None:
 
 def pods(copy: Copy, options: Options) -> None:
     copy.build()
-    run_pods(options.funk, "typescript", ["node", "dist/shop.js"], cwd=build_shop_and_room(copy), mounted=TOOLS)
+    run_pods(options.funk, "typescript", ["node", "dist/shop.js"], cwd=build_examples(copy), mounted=TOOLS)
 
 
 def in_own_copy(part: Callable[[Copy, Options], None], options: Options) -> None:

@@ -1,0 +1,1 @@
+"""Runs the mail examples against their mock provider, which must see their limit."""
