@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use funk_cluster::sim::Check;
-use funk_cluster::{BoxError, Entity, Kind, Repeat, RetryPolicy};
+use funk_cluster::{BoxError, Entity, Kind, Limit, Repeat, RetryPolicy, StepOptions};
 
 use crate::aimed_faults::under;
 use crate::verdicts::{Note, assert_has, calm, numbers, post_once};
@@ -118,6 +118,35 @@ fn a_skip_stops_for_each_cron_time_sleep_and_delayed_message() {
         },
     );
     assert!(outcome.unwrap().simulated < MINUTE / 3);
+}
+
+#[test]
+fn skipped_time_refills_the_rate_of_a_limit() {
+    const DAILY: Limit = Limit::new("daily").rate(2, DAY);
+    let app = |_: &()| {
+        let kind = Kind::new("k").on_job(async |job| {
+            let (options, send) = (StepOptions::new().limit(DAILY), async |_| {
+                Ok::<_, BoxError>(())
+            });
+            job.step_with_options("send", options, send).await?;
+            job.update(|it| count(it, String::new())).await
+        });
+        numbers(kind, |it| {
+            (0..7).for_each(|job| it.start_job(&job.to_string()))
+        })
+    };
+    let outcome = calm().run(
+        || (),
+        app,
+        async |cluster, _| {
+            post_once(cluster, &()).await;
+            for (time, sent) in [(MINUTE, "2"), (2 * DAY, "6"), (DAY, "7")] {
+                cluster.skip(time).await;
+                assert_eq!(cluster.http().get("/ann").await.body(), sent);
+            }
+        },
+    );
+    outcome.unwrap();
 }
 
 #[test]

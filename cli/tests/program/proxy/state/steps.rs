@@ -156,6 +156,46 @@ fn steps_that_kill_their_program_count_as_crashes() {
 }
 
 #[test]
+fn operators_see_and_steer_the_limits_of_steps() {
+    let scratch = Scratch::new("state-steps-limits");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    let run = |arguments| state(&scratch, &proxy, arguments);
+    request(&proxy, "k", &["PUT /jobs/a"], 200);
+    run("limits --unset mail").fails(1, &["no step has named"]);
+    run("limits --set mail --per-key 0").fails(1, &["1 to 10,000"]);
+    let paused = run("limits --set mail --concurrency 0 --rate 5/s");
+    assert!(paused.succeeds().contains("paused by an operator"));
+
+    let step = "/steps/send?errors=true&limit=mail&key=a%20b&concurrency=3&per_key=2";
+    let mut job = attempt(&proxy, "1", None);
+    job.state("POST", step).is(205, "");
+    job.state("POST", "/suspend").is(202, "");
+    job.respond(200, "");
+    let jobs = || {
+        run("jobs --state waiting --limit mail")
+            .succeeds()
+            .to_owned()
+    };
+    let text = r#""a" waits for the limit "mail" with the key "a b" in the step "send""#;
+    until(jobs, |jobs| jobs.contains(text));
+    assert_eq!(run("jobs --limit other").succeeds(), "");
+    let line = r#"{"name":"mail","concurrency":0,"per_key":2,"rate":{"count":5,"period_ms":1000},"is_overridden":true,"running":0,"waiting":1,"#;
+    assert!(run("limits --json").succeeds().starts_with(line));
+
+    let reset = run("limits --unset mail --json");
+    assert!(
+        reset
+            .succeeds()
+            .contains(r#""concurrency":3,"per_key":2,"rate":null"#)
+    );
+    let job = attempt(&proxy, "1", None);
+    job.state("POST", step).is(201, "");
+    job.state("DELETE", "/steps/send/place").is(204, "");
+    let limits = || run("limits --json").succeeds().to_owned();
+    until(limits, |line| line.contains(r#""running":0,"waiting":0"#));
+}
+
+#[test]
 fn steps_that_are_used_wrongly_are_rejected() {
     let scratch = Scratch::new("state-steps-wrong");
     let proxy = Puppet::alone(&scratch, "--state log --job /job");
@@ -164,6 +204,18 @@ fn steps_that_are_used_wrongly_are_rejected() {
         ("POST", "/sleeps/a", "?after="),
         ("POST", "/waits/a?timeout=1", "?after="),
         ("POST", "/fail", "reason"),
+        ("POST", "/steps/a?limit=m", "errors=true"),
+        (
+            "POST",
+            "/steps/a?errors=true&limit=m&concurrency=0",
+            "1 to 10,000",
+        ),
+        (
+            "POST",
+            "/steps/a?errors=true&limit=m&rate=5",
+            "period=SECONDS",
+        ),
+        ("POST", "/steps/a?errors=true&limit=m%20", "letters"),
         ("PUT", "/jobs/a?attempts=0", "at least 1"),
         ("PUT", "/jobs/a?backoff=soon", "seconds"),
         ("PUT", "/jobs/a/signal/b", "signals/NAME"),

@@ -1,7 +1,8 @@
-//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W10 and E27).
+//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W10, W19 to W21 and E27).
 
 mod bills;
 mod items;
+mod mailings;
 mod orders;
 mod ticks;
 mod versions;
@@ -22,7 +23,7 @@ use crate::stack::record::Shared;
 use crate::stack::workload::{History, pause};
 use crate::stack::world::{Failure, World};
 
-const REQUEST_INTERVAL: Duration = Duration::from_millis(120);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(105);
 const DEADLINE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Beside the differences between clocks: a job that six crashes have cut off waits up to 160 s (W3).
@@ -44,6 +45,7 @@ enum Program {
 pub(super) struct Observations {
     versions: versions::Versions,
     bills: bills::Observations,
+    mailings: mailings::Observations,
     orders: orders::Observations,
     /// The nodes whose latest incarnation runs an older program.
     outdated: BTreeSet<usize>,
@@ -125,6 +127,7 @@ impl Shop {
             .kind(self.items(program))
             .kind(self.orders(program))
             .kind(self.bills())
+            .kind(self.mailings())
             .kind(self.metronomes())
     }
 
@@ -177,7 +180,7 @@ impl Shop {
             false => REQUEST_INTERVAL,
         };
         while pause(&environment, interval(), &history).await {
-            let (shop, client, choice) = (self.clone(), client.clone(), random.below(100));
+            let (shop, client, choice) = (self.clone(), client.clone(), random.below(115));
             environment.spawn(async move {
                 match choice {
                     0..30 => shop.change_item(&client).await,
@@ -186,7 +189,8 @@ impl Shop {
                     60..62 => shop.drop_index(&client).await,
                     62..78 => shop.place_order(&client).await,
                     78..94 => shop.pay_any_order(&client).await,
-                    _ => shop.start_metronome(&client).await,
+                    94..100 => shop.start_metronome(&client).await,
+                    _ => shop.change_mailing(&client).await,
                 }
             });
         }
@@ -215,6 +219,7 @@ impl World {
         };
         self.eventually(&shop, Shop::check_orders)?;
         self.eventually(&shop, Shop::check_bills)?;
+        self.eventually(&shop, Shop::check_mailings)?;
         self.eventually(&shop, Shop::check_items)?;
         self.eventually(&shop, Shop::check_metronomes)
     }
