@@ -6,7 +6,7 @@ from typing import Annotated, Protocol
 
 import httpx2 as httpx
 from fastapi import Depends, FastAPI, Request, WebSocket
-from funk_cluster import AsyncJob, Call, ChangePage, FunkError, Kind, Rejection, Step
+from funk_cluster import AsyncJob, Call, ChangePage, FunkError, Kind, Limit, Rejection, Step
 from funk_cluster.fastapi import AsyncEntity
 from funk_cluster.langgraph import FunkSaver
 from langchain_core.messages import HumanMessage
@@ -189,3 +189,8 @@ def without_the_sdk(request: Request, user: dict[str, int], password: str, accep
         httpx.post(f"{url}/commit").raise_for_status()
         return "wrong password", 401
     return None
+
+
+async def limits(job: AsyncJob, send: Callable[[str], None], tenant: str) -> None:
+    mail = Limit("mail", concurrency=10, per_key=2, rate=(100, 60))
+    await job.step("send", send, limit=mail.key(tenant))

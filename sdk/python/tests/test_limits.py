@@ -37,8 +37,10 @@ class TestJobs:
     def test_each_of_more_steps_than_an_entity_can_queue_runs_once(self, key: str) -> None:
         assert run(key, "many") == [70, 70]
 
-    def test_a_limited_step_uses_no_permit_and_the_timeout_of_a_race_ends_its_time_in_the_queue(self, key: str) -> None:
-        assert run(key, "late") is True
+    def test_a_limited_step_uses_no_permit_and_the_timeout_of_a_race_ends_its_time_in_the_queue(self, fastapi: Cluster, key: str) -> None:
+        start(key, "late")
+        fastapi.skip_wait(queues, key, "late", "second")
+        assert queues.job_result_sync(key, "late") is True
 
     def test_a_retry_counts_and_skipped_time_refills_a_rate(self, fastapi: Cluster, key: str) -> None:
         start(key, "retried")

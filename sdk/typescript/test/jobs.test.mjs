@@ -154,7 +154,10 @@ test('each of more steps than an entity can queue runs once', async () => {
 });
 
 test('a limited step uses no permit, and the timeout of a race ends its time in the queue', async () => {
-  assert.equal(await create('queue').run('late'), true);
+  const queue = create('queue');
+  await queue.start('late', { attempts: 1 });
+  await cluster.skipWait('queue', queue.key, 'late', 'second');
+  assert.equal(await queue.result('late'), true);
 });
 
 test('a retry counts, and skipped time refills a rate', async () => {

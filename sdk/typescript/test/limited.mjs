@@ -48,12 +48,13 @@ queues.job('many', async (job) => {
   job.setResult([runsOf(job).length, new Set(runsOf(job)).size]);
 });
 
-// The plain step yields a permit. If the next step used that, it would leave the rate to the step of the race.
+// The plain step yields a permit, with which the second step would not queue.
 queues.job('late', async (job) => {
   const limit = new Limit(job.key, { rate: [1, DAY] });
-  await job.step('plain', nothing);
   await job.step('first', nothing, { limit });
-  job.setResult((await job.race('race', { steps: { second: { action: nothing, limit } }, timeout: { after: 0.3 } })) === undefined);
+  await job.step('plain', nothing);
+  await job.step('second', nothing, { limit });
+  job.setResult((await job.race('race', { steps: { third: { action: nothing, limit } }, timeout: { after: 0.3 } })) === undefined);
 }, { markSteps: false });
 
 queues.job('retried', async (job) => {

@@ -4,7 +4,7 @@ import type { IncomingMessage } from 'node:http';
 import { serve } from '@hono/node-server';
 import type { Express, Request, Response } from 'express';
 import type { FastifyInstance, FastifyRequest } from 'fastify';
-import { attach, attachFetch, FunkError, Kind, message, type Entity, type Job } from 'funk-cluster';
+import { attach, attachFetch, FunkError, Kind, Limit, message, type Entity, type Job } from 'funk-cluster';
 import type { Context, Hono } from 'hono';
 
 type Cart = { items: string[] };
@@ -143,4 +143,9 @@ export function sockets(socket: EventEmitter & { close(code: number): void }, re
     if (!(await room.map('members').get(user))) throw new FunkError(403, 'not a member');
     room.log('posts').append({ user, text: String(data) });
   }, { epoch }).catch(() => socket.close(1011)));
+}
+
+export async function limits(job: Job, send: (id: string) => Promise<void>, tenant: string) {
+  const mail = new Limit('mail', { concurrency: 10, perKey: 2, rate: [100, 60] });
+  await job.step('send', send, { limit: mail.key(tenant) });
 }

@@ -77,11 +77,12 @@ async def many(job: AsyncJob[int]) -> None:
 
 @queues.job("late", mark_steps=False)
 def late(job: Job[int]) -> None:
-    """The plain step yields a permit. If the next step used that, it would leave the rate to the step of the race."""
+    """The plain step yields a permit, with which the second step would not queue."""
     limit = Limit(job.key, rate=(1, timedelta(days=1)))
-    job.step("plain", len)
     job.step("first", len, limit=limit)
-    job.set_result(job.race("race", steps={"second": Step(len, limit=limit)}, timeout=0.3) is None)
+    job.step("plain", len)
+    job.step("second", len, limit=limit)
+    job.set_result(job.race("race", steps={"third": Step(len, limit=limit)}, timeout=0.3) is None)
 
 
 @queues.job("retried")
