@@ -1,9 +1,12 @@
 // The workflows of run.py, with the TypeScript SDK.
 import { createServer } from 'node:http';
-import { Kind, attach } from './sdk/dist/index.js';
+import { Kind, Limit, attach } from './sdk/dist/index.js';
 
 const flows = new Kind('flow');
-/** The request that waits for each job to get an event. It is in this process, because it has the job's key. */
+const tenants = new Limit('tenants', { concurrency: 100, perKey: 1 });
+/** The step of the first queued job waits for this. */
+const gate = Promise.withResolvers();
+/** The request that waits for each job to get an event, or to run its step. It is in this process, because it has the job's key. */
 const wakers = new Map();
 let actions = 0;
 let attempts = 0;
@@ -32,7 +35,23 @@ flows.job('long', async (job, steps) => {
   }
 });
 
-async function run(flow, job) {
+flows.job('queued', (job) => job.step('call', () => gate.promise, { limit: tenants.key('busy') }));
+flows.job('probe', (job) => job.step('call', () => wakers.get(job.key)?.(true), { limit: tenants.key(job.key) }));
+
+function queue(flow, count) {
+  for (let number = 0; number < count; number++) flow.startJob(`queued:${number}`);
+  return true;
+}
+
+async function probe(flow) {
+  const begun = Promise.withResolvers();
+  wakers.set(flow.key, begun.resolve);
+  flow.startJob('probe');
+  await flow.commit();
+  return begun.promise.finally(() => wakers.delete(flow.key));
+}
+
+async function run(flow, job = 'short') {
   flow.startJob(job);
   await flow.commit();
   return flows.jobResult(flow.key, job, { timeout: 120 });
@@ -48,8 +67,14 @@ async function wake(flow) {
   return woken.promise.finally(() => wakers.delete(event));
 }
 
+const routes = { run, wake, queue, probe };
 const handler = flows.nodeHandler((request) => request.url.split('/')[2], async (flow, request, response) => {
-  response.end(JSON.stringify(await (request.url.endsWith('/wake') ? wake(flow) : run(flow, request.url.split('?job=')[1] ?? 'short'))));
+  // A route has at most one parameter.
+  const [route, , argument] = request.url.split('/')[3].split(/[?=]/);
+  response.end(JSON.stringify(await routes[route](flow, argument)));
 });
-const server = createServer((request, response) => (request.url.startsWith('/flows/') ? handler(request, response) : response.end(String(actions))));
+const server = createServer((request, response) => {
+  if (request.url === '/open') gate.resolve();
+  return request.url.startsWith('/flows/') ? handler(request, response) : response.end(String(actions));
+});
 attach(server.listen(process.env.PORT, '127.0.0.1'), [flows]);

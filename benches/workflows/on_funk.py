@@ -9,10 +9,12 @@ from typing import Annotated
 
 import uvicorn
 from fastapi import FastAPI
-from funk_cluster import AsyncJob, Kind
+from funk_cluster import AsyncJob, Kind, Limit
 from funk_cluster.fastapi import AsyncEntity, install
 
 flows = Kind("flow", int)
+# DBOS has the same number.
+provider = Limit("provider", concurrency=100)
 counts: Counter[str] = Counter()
 # The request that waits for each job to get an event. It is in this process, because it has the job's key.
 wakers: dict[str, asyncio.Future[list[int]]] = {}
@@ -23,12 +25,16 @@ async def act(number: int, _id: str) -> int:
     return number
 
 
-async def add_up(job: AsyncJob, steps: int) -> int:
-    return sum([await job.step(f"add-{number}", partial(act, number)) for number in range(1, steps + 1)])
+async def add_up(job: AsyncJob, steps: int, limit: Limit | None = None) -> int:
+    return sum([await job.step(f"add-{number}", partial(act, number), limit=limit) for number in range(1, steps + 1)])
 
 
 async def short(job: AsyncJob) -> None:
     job.set_result(await add_up(job, 5))
+
+
+async def limited(job: AsyncJob) -> None:
+    job.set_result(await add_up(job, 5, provider))
 
 
 async def long(job: AsyncJob, steps: str) -> None:
@@ -56,6 +62,7 @@ async def wake(flow: Annotated[AsyncEntity, flows.keyed_by("key")]) -> list[int]
 
 flows.job("short", mark_steps=False)(short)
 flows.job("marked")(short)
+flows.job("limited")(limited)
 flows.job("long")(long)
 app = FastAPI()
 install(app, [flows])

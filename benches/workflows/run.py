@@ -1,4 +1,4 @@
-"""Measures workflows of the SDKs behind three proxies: beside DBOS and Restate, and with many stored steps.
+"""Measures workflows of the SDKs behind three proxies: beside DBOS and Restate, with many stored steps, and under limits.
 
 A workflow has five steps, and its client waits for the result. Each result and the number of actions are checked.
 """
@@ -11,24 +11,29 @@ import re
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from systems import Command, Failed, System, node, python, running_dbos, running_funk, running_restate
+from systems import Cluster, Command, Failed, System, node, python, running_dbos, running_funk, running_restate
 
 IN_FLIGHT = 64
 STEPS = 5
 FEW_STEPS, MANY_STEPS = 50, 5_000
-TURNS, WAKE_TURNS = 5, 15
+TURNS, LIMIT_TURNS, WAKE_TURNS = 5, 3, 15
 # In seconds.
 TURN, REQUEST_TIMEOUT = 3, 600
 # Node has compiled its programs after so many workflows.
 WARM_UP = 5_000
 # How long a job gets to end its attempt before it is woken again.
 SUSPENSION_TIME = 0.1
+QUEUED_JOBS, JOBS_PER_ENTITY = 100_000, 10
+PROBES = 15
+# In seconds: for how long the writes of a cluster without work are counted.
+IDLE_TIME = 5
+RECORDS, SUSPENSIONS = "funk_entities_commit_records_sum", "funk_entities_job_waits_total"
 KEYS = itertools.count()
 
 
@@ -104,28 +109,61 @@ def warm_up(system: System, is_quick: bool, *queries: str) -> None:
             asyncio.run(load(system, TURN, query))
 
 
+def medians(sides: list[tuple[System, str]], is_quick: bool, count: int = TURNS) -> list[list[float]]:
+    """The figures of `load` for each system and query, from alternating turns."""
+    turns = [[asyncio.run(load(system, 1 if is_quick else TURN, query)) for system, query in sides] for _ in range(1 if is_quick else count)]
+    return [[statistics.median(figures) for figures in zip(*side)] for side in zip(*turns)]
+
+
+def row_of(what: str, rival: str, ours: list[float], theirs: list[float]) -> Row:
+    return Row(what, rival, ours[0], theirs[0], f"; processor time for each: {ours[1] * 1e3:.1f} ms and {theirs[1] * 1e3:.1f} ms")
+
+
 def compare_marks(funk: Path, language: str, program: Command, is_quick: bool) -> Row:
     """In alternating turns on one cluster."""
     queries = "", "?job=marked"
     with running_funk(funk, program) as system:
         warm_up(system, is_quick, *queries)
-        turns = [[asyncio.run(load(system, TURN, query)) for query in queries] for _ in range(1 if is_quick else TURNS)]
-    (ours, our_use), (theirs, their_use) = (map(statistics.median, zip(*side)) for side in zip(*turns))
-    note = f"; processor time for each: {our_use * 1e3:.1f} ms and {their_use * 1e3:.1f} ms"
-    return Row(f"workflows of five steps without marks, from {language}", "with marks", ours, theirs, note)
+        figures = medians([(system, query) for query in queries], is_quick)
+    return row_of(f"workflows of five steps without marks, from {language}", "with marks", *figures)
 
 
 def compare(funk: Path, language: str, program: Command, rival: str, running_rival: AbstractContextManager[System], is_quick: bool) -> Row:
     """One after the other, because idle nodes also use the processor."""
-    medians = []
+    figures = []
     for running in running_funk(funk, program), running_rival:
         with running as system:
             warm_up(system, is_quick, "")
-            turns = [asyncio.run(load(system, seconds)) for seconds in ([1] if is_quick else [TURN] * TURNS)]
-            medians.append([statistics.median(figures) for figures in zip(*turns)])
-    (ours, our_use), (theirs, their_use) = medians
-    note = f"; processor time for each: {our_use * 1e3:.1f} ms and {their_use * 1e3:.1f} ms"
-    return Row(f"workflows of five steps from {language}, {IN_FLIGHT} at once", rival, ours, theirs, note)
+            figures += medians([(system, "")], is_quick)
+    return row_of(f"workflows of five steps from {language}, {IN_FLIGHT} at once", rival, *figures)
+
+
+def warm_medians(sides: list[tuple[System, str]], is_quick: bool, count: int = TURNS) -> list[list[float]]:
+    """For programs in Python, which compiles nothing while it runs. One short turn opens their connections."""
+    for system, _ in sides:
+        await_ready(system)
+    first = medians(sides, is_quick=True)
+    return first if is_quick else medians(sides, is_quick, count)
+
+
+def compare_limits(funk: Path, is_quick: bool) -> Iterator[Row]:
+    """A limited step always has a mark, so the unlimited ones have theirs too."""
+    what = f"workflows of five limited steps from Python, {IN_FLIGHT} at once"
+    with running_funk(funk, python("on_funk.py")) as system:
+        limited, unlimited = warm_medians([(system, "?job=limited"), (system, "?job=marked")], is_quick, LIMIT_TURNS)
+    yield row_of(what, "without a limit", limited, unlimited)
+    with running_dbos(HAS_QUEUE="1") as system:
+        steps, workflows = warm_medians([(system, "?job=limited"), (system, "?job=queued")], is_quick, LIMIT_TURNS)
+    yield row_of(what, "DBOS with each step in a queue", limited, steps)
+    yield row_of(what, "DBOS with each workflow in a queue", limited, workflows)
+
+
+def compare_builds(funk: Path, earlier: Path, is_quick: bool) -> Row:
+    """Both clusters run throughout, so each has the other's idle load."""
+    program = python("on_funk.py")
+    with running_funk(funk, program) as ours, running_funk(earlier, program) as theirs:
+        figures = warm_medians([(ours, "?job=marked"), (theirs, "?job=marked")], is_quick)
+    return row_of(f"workflows of five steps with marks from Python, {IN_FLIGHT} at once", "the earlier program", *figures)
 
 
 async def wake(system: System, sizes: list[int], turns: int) -> list[float]:
@@ -155,30 +193,119 @@ def replay(funk: Path, language: str, program: Command, is_quick: bool) -> Row:
     return Row(f"waking a job with {steps:,} stored steps, from {language}", f"one with {FEW_STEPS}", many, few)
 
 
-ROWS: dict[str, Callable[[Path, bool], Row]] = {
-    "dbos": lambda funk, is_quick: compare(funk, "Python", python("on_funk.py"), "DBOS on PostgreSQL", running_dbos(), is_quick),
-    "restate": lambda funk, is_quick: compare(funk, "Node", node("on_funk.mjs"), "Restate on three nodes", running_restate(), is_quick),
-    "marks-python": lambda funk, is_quick: compare_marks(funk, "Python", python("on_funk.py"), is_quick),
-    "marks-node": lambda funk, is_quick: compare_marks(funk, "Node", node("on_funk.mjs"), is_quick),
-    "wake-python": lambda funk, is_quick: replay(funk, "Python", python("on_funk.py"), is_quick),
-    "wake-node": lambda funk, is_quick: replay(funk, "Node", node("on_funk.mjs"), is_quick),
+def metric(system: System, name: str) -> int:
+    assert isinstance(system.group, Cluster)
+    return sum(each.metric(name) for each in system.group.nodes)
+
+
+async def fill_queue(system: System, jobs: int) -> None:
+    """Starts jobs of one tenant. The first one keeps the tenant's only place, and this returns when all others are suspended."""
+    counts = (min(JOBS_PER_ENTITY, jobs + 1 - first) for first in range(0, jobs + 1, JOBS_PER_ENTITY))
+    before = metric(system, SUSPENSIONS)
+
+    async def lane(port: int) -> None:
+        async with client(port) as post:
+            for count in counts:
+                await post(f"/flows/flow-{next(KEYS)}/queue?count={count}")
+
+    def suspended() -> int:
+        return metric(system, SUSPENSIONS) - before
+
+    await asyncio.gather(*map(lane, system.ports))
+    while (reached := suspended()) < jobs:
+        system.group.until(f"more than {reached} queued jobs", lambda: suspended() > reached)
+        await asyncio.sleep(1)
+
+
+def queued_steps(system: System) -> int:
+    assert isinstance(system.group, Cluster)
+    return sum(json.loads(line)["waiting"] for line in system.group.ask("state", "limits", "--json").splitlines())
+
+
+async def probe(system: System) -> list[float]:
+    """For each of several new tenants, the time from the request that starts a job until its limited step runs."""
+    times = []
+    async with client(system.ports[0]) as post:
+        for _ in range(PROBES):
+            begun = time.monotonic()
+            await post(f"/flows/flow-{next(KEYS)}/probe")
+            times.append(time.monotonic() - begun)
+            await asyncio.sleep(SUSPENSION_TIME)
+    return times
+
+
+def idle_use(system: System, is_quick: bool) -> str:
+    seconds = 1 if is_quick else IDLE_TIME
+    # The last jobs may still be ending.
+    time.sleep(1)
+    records, used = metric(system, RECORDS), system.processor_seconds()
+    time.sleep(seconds)
+    share = (system.processor_seconds() - used) / seconds
+    return f"{metric(system, RECORDS) - records} records written in {seconds} s, with {share:.0%} of a core"
+
+
+def backlog(funk: Path, jobs: int, is_quick: bool) -> Iterator[Row]:
+    """From Node, which fills the queue sooner than Python."""
+
+    def row(state: str, times: list[float], note: str) -> Row:
+        what = f"another key's first step beside {jobs:,} queued jobs that {state}"
+        note = f"; median {statistics.median(times) * 1e3:.0f} ms, slowest of {PROBES} {max(times) * 1e3:.0f} ms; {note}"
+        return Row(what, "an empty queue", statistics.median(times), statistics.median(alone), note)
+
+    with running_funk(funk, node("on_funk.mjs")) as system:
+        await_ready(system)
+        alone, empty = asyncio.run(probe(system)), idle_use(system, is_quick)
+        begun = time.monotonic()
+        asyncio.run(fill_queue(system, jobs))
+        print(f"{jobs:,} jobs were queued in {time.monotonic() - begun:.0f} s", file=sys.stderr)
+        expect("the number of queued steps", queued_steps(system), jobs)
+        expect("whether any write was counted", metric(system, RECORDS) > 0, True)
+        full = idle_use(system, is_quick)
+        yield row("wait", asyncio.run(probe(system)), f"the full queue: {full}; the empty one: {empty}")
+        for port in system.programs:
+            system.ask(port, "POST", "/open")
+        times, left = asyncio.run(probe(system)), queued_steps(system)
+        yield row("take their turns", times, f"{jobs - left:,} of them ran meanwhile")
+
+
+Options = argparse.Namespace
+ROWS: dict[str, Callable[[Options], Iterable[Row]]] = {
+    "dbos": lambda it: [compare(it.funk, "Python", python("on_funk.py"), "DBOS on PostgreSQL", running_dbos(), it.quick)],
+    "restate": lambda it: [compare(it.funk, "Node", node("on_funk.mjs"), "Restate on three nodes", running_restate(), it.quick)],
+    "marks-python": lambda it: [compare_marks(it.funk, "Python", python("on_funk.py"), it.quick)],
+    "marks-node": lambda it: [compare_marks(it.funk, "Node", node("on_funk.mjs"), it.quick)],
+    "wake-python": lambda it: [replay(it.funk, "Python", python("on_funk.py"), it.quick)],
+    "wake-node": lambda it: [replay(it.funk, "Node", node("on_funk.mjs"), it.quick)],
+    "limits": lambda it: compare_limits(it.funk, it.quick),
+    "backlog": lambda it: backlog(it.funk, it.jobs or (200 if it.quick else QUEUED_JOBS), it.quick),
+    "earlier": lambda it: [compare_builds(it.funk, it.earlier, it.quick)],
 }
+
+
+def program_at(text: str) -> Path:
+    if not Path(text).is_file():
+        raise argparse.ArgumentTypeError(f"{text} is not a file")
+    return Path(text).resolve()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("funk", type=Path, help="the program to measure")
+    parser.add_argument("funk", type=program_at, help="the program to measure")
     parser.add_argument("rows", nargs="+", choices=list(ROWS), help="each takes one to three minutes")
     parser.add_argument("--quick", action="store_true", help="only check that everything runs")
     parser.add_argument("--json", action="store_true", help="print an object for each row")
+    parser.add_argument("--jobs", type=int, metavar="N", help=f"for the row `backlog`: how many jobs are queued (default: {QUEUED_JOBS})")
+    parser.add_argument("--earlier", type=program_at, metavar="FUNK", help="for the row `earlier`: the program to compare with")
     arguments = parser.parse_args()
-    if not arguments.funk.is_file():
-        parser.error(f"{arguments.funk} is not a file")
+    if "earlier" in arguments.rows and not arguments.earlier:
+        parser.error("the row `earlier` needs --earlier")
+    if arguments.jobs is not None and arguments.jobs < 1:
+        parser.error("--jobs must be at least 1")
     for name in arguments.rows:
         print(f"measuring {name}", file=sys.stderr)
-        row = ROWS[name](arguments.funk.resolve(), arguments.quick)
-        text = f"{row.what}: {1 / row.ours:.1f}/s, {row.rival} {1 / row.theirs:.1f}/s, {row.theirs / row.ours:.2f} times as fast{row.note}"
-        print(json.dumps(asdict(row)) if arguments.json else text, flush=True)
+        for row in ROWS[name](arguments):
+            text = f"{row.what}: {1 / row.ours:.1f}/s, {row.rival} {1 / row.theirs:.1f}/s, {row.theirs / row.ours:.2f} times as fast{row.note}"
+            print(json.dumps(asdict(row)) if arguments.json else text, flush=True)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from checks.processes import Command, Processes  # noqa: E402
 from checks.project import ROOT, TARGET  # noqa: E402
 from checks.tools import node_packages, python_packages  # noqa: E402
 
-__all__ = ["Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate"]
+__all__ = ["Cluster", "Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate"]
 
 TOOLS = TARGET / "bench-workflows"
 NODES = 3
@@ -103,10 +103,10 @@ def running_funk(funk: Path, program: Command) -> Iterator[System]:
 
 
 @contextmanager
-def running_dbos() -> Iterator[System]:
+def running_dbos(**variables: str) -> Iterator[System]:
     with Processes(environment=VARIABLES, parent_folder=DATA) as group:
         system, url = System(group, [], []), start_postgresql(group)
-        system.ports = [system.start_program(python("on_dbos.py"), DATABASE_URL=url) for _ in range(NODES)]
+        system.ports = [system.start_program(python("on_dbos.py"), DATABASE_URL=url, **variables) for _ in range(NODES)]
         yield system
 
 
