@@ -12,13 +12,13 @@ mod world;
 
 use std::process::ExitCode;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Router;
 use axum::routing::post;
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::{Check, TestCluster};
-use funk_cluster::{App, BoxError, Job, Kind, key};
+use funk_cluster::{App, BoxError, EntityClient, Job, Kind, key};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -43,6 +43,8 @@ enum Command {
     },
     /// Lets the held try with this token continue.
     Release(String),
+    /// Asks for an event of the type `limits`.
+    ListLimits,
 }
 
 fn kind<const KIND: u8>(name: &str, release: u32) -> Kind<Flow<KIND>> {
@@ -84,6 +86,16 @@ fn app(world: &World, release: u32) -> App {
 /// The lines that were read so far. After a failure, the runner repeats them with fewer faults.
 static INPUT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
+/// Logs what runs and waits under each limit, or `null` after an error.
+async fn list_limits(client: EntityClient, world: World) {
+    let limits = client.step_limits().await.ok().map(|limits| {
+        Vec::from_iter(limits.iter().map(
+            |limit| json!({ "name": limit.name, "running": limit.running, "waiting": limit.waiting }),
+        ))
+    });
+    world.note(b"", "limits", json!({ "limits": limits }));
+}
+
 /// Obeys one line, and returns the response.
 async fn advance(cluster: &TestCluster, world: &World, line: &str) -> serde_json::Value {
     let commands: Vec<Command> = serde_json::from_str(line).expect("a list of commands");
@@ -91,6 +103,10 @@ async fn advance(cluster: &TestCluster, world: &World, line: &str) -> serde_json
         match command {
             Command::Load { key, programs } => world.load(key, programs),
             Command::Release(token) => world.release(token),
+            Command::ListLimits => {
+                let listing = list_limits(cluster.client().clone(), world.clone());
+                drop(Environment::current().spawn(listing));
+            }
             Command::Send {
                 key,
                 kind,
@@ -111,7 +127,8 @@ async fn advance(cluster: &TestCluster, world: &World, line: &str) -> serde_json
         }
     }
     let seconds = Environment::current().monotonic().as_secs_f64();
-    json!({ "seconds": seconds, "is_healed": cluster.is_healed(), "events": events })
+    let wall = cluster.now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    json!({ "seconds": seconds, "wall": wall.as_secs_f64(), "is_healed": cluster.is_healed(), "events": events })
 }
 
 async fn serve_driver(cluster: &TestCluster, world: &World) {

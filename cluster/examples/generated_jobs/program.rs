@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk_cluster::{Retry, RetryPolicy, StepOptions};
+use funk_cluster::{Limit, Retry, RetryPolicy, StepOptions};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -50,6 +50,8 @@ pub(crate) struct Call {
     timeout: Option<f64>,
     attempts: Option<u32>,
     retry: Option<u32>,
+    limit: Option<SharedLimit>,
+    key: Option<String>,
     #[serde(default)]
     migrate: bool,
     #[serde(default)]
@@ -62,6 +64,15 @@ pub(crate) struct Call {
     pub(crate) steps: Vec<Call>,
     #[serde(default)]
     pub(crate) otherwise: Vec<Operation>,
+}
+
+#[derive(Deserialize)]
+struct SharedLimit {
+    name: String,
+    concurrency: Option<u32>,
+    per_key: Option<u32>,
+    /// A count, and a period in seconds.
+    rate: Option<(u32, f64)>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -98,6 +109,27 @@ impl Program {
     }
 }
 
+impl SharedLimit {
+    fn with_key(&self, key: Option<&str>) -> Limit {
+        // A real program has its limits in constants.
+        let name: &'static str = self.name.clone().leak();
+        let mut limit = Limit::new(name);
+        if let Some(concurrency) = self.concurrency {
+            limit = limit.concurrency(concurrency);
+        }
+        if let Some(per_key) = self.per_key {
+            limit = limit.per_key(per_key);
+        }
+        if let Some((count, period)) = self.rate {
+            limit = limit.rate(count, Duration::from_secs_f64(period));
+        }
+        match key {
+            Some(key) => limit.key(key),
+            None => limit,
+        }
+    }
+}
+
 impl Call {
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout.map_or(Duration::MAX, Duration::from_secs_f64)
@@ -124,6 +156,13 @@ impl Call {
                 false => Retry::Stop,
             });
         }
-        (self.migrate || self.attempts.is_some() || self.timeout.is_some()).then_some(options)
+        if let Some(limit) = &self.limit {
+            options = options.limit(limit.with_key(self.key.as_deref()));
+        }
+        let is_plain = !self.migrate
+            && self.attempts.is_none()
+            && self.timeout.is_none()
+            && self.limit.is_none();
+        (!is_plain).then_some(options)
     }
 }
