@@ -424,6 +424,18 @@ FULL = [
         paths=(".ci/checks/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
     ),
     full(
+        "console",
+        "the console in Chromium, against a cluster with TLS: failed jobs are resumed; its guards, markup in every field, and an outage",
+        '.ci/tool console "$funk"',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, ".ci/checks/console"), tools=("chromium", "node"),
+    ),
+    full(
+        "console-speed",
+        "with a million entities and 100,000 waiting jobs, each view of the console appears within a second, and costs less than 1 % of a core",
+        '.ci/tool console.benchmark "$optimised"',
+        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/console",), tools=("chromium", "node"),
+    ),
+    full(
         "job-faults",
         "the model of jobs catches a deliberate fault of each of its six promises",
         """.ci/tool mutants --build-program

@@ -46,6 +46,26 @@ impl ClientArgs {
         }
     }
 
+    /// These arguments for a command line, without those that have their defaults.
+    pub(crate) fn flags(&self) -> Vec<String> {
+        let tls = self.tls.as_ref().map(|folder| folder.display().to_string());
+        let flags = [
+            (
+                "--cluster",
+                Some(self.cluster.to_string()).filter(|name| name != CLUSTER),
+            ),
+            ("--tls", tls),
+            (
+                "--client",
+                Some(self.client.to_string()).filter(|name| name != CLIENT),
+            ),
+        ];
+        let given = flags
+            .into_iter()
+            .filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
+        given.flatten().collect()
+    }
+
     /// Starts the client, which connects on first use, and returns it with the resolved addresses.
     pub(crate) fn start(
         &self,

@@ -28,6 +28,7 @@ const SEARCHES = {
   'cron': 'building/entities',
   'websocket': 'building/rooms',
   'kubernetes': 'operating/production',
+  'web ui': 'operating/console',
   'backup': 'operating/backups',
   'temporal': 'learning/coming-from-other-systems',
 };

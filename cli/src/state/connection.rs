@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use funk::Client;
+use funk::{CallError, Client};
 use funk_state::EntityClient;
 
 use crate::arguments::{HostPort, host_port};
@@ -11,7 +11,7 @@ use crate::client::{ClientArgs, retry_timeouts};
 use crate::failure::Failure;
 use crate::output::errln;
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(super) struct Connection {
     /// Addresses of nodes of the cluster, separated by commas; one that responds is enough
     #[arg(long, value_name = "ADDR,...", default_value = "127.0.0.1:7401", value_parser = host_port, value_delimiter = ',')]
@@ -21,6 +21,34 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// For the nodes of `funk dev`.
+    #[cfg(unix)]
+    pub(super) fn local(cluster: funk::ids::ClusterName, nodes: Vec<SocketAddr>) -> Self {
+        Self {
+            connect: nodes.into_iter().map(HostPort::Address).collect(),
+            client: ClientArgs::local(cluster),
+        }
+    }
+
+    /// The arguments with which another command reaches the same cluster.
+    pub(super) fn flags(&self) -> Vec<String> {
+        let connect = self.connect.iter().map(|host_port| match host_port {
+            HostPort::Address(address) => address.to_string(),
+            HostPort::Name(name) => name.clone(),
+        });
+        let connect = ["--connect".to_owned(), Vec::from_iter(connect).join(",")];
+        connect.into_iter().chain(self.client.flags()).collect()
+    }
+
+    pub(super) fn explain(&self, error: &CallError) -> String {
+        self.client.explain(error)
+    }
+
+    /// Starts a client for another address than those of `--connect`.
+    pub(super) fn start_at(&self, address: SocketAddr) -> Result<Client, Failure> {
+        Ok(self.client.start(&[HostPort::Address(address)])?.0)
+    }
+
     /// Connects, and gives `work` the number of shards too.
     pub(super) async fn run(
         &self,

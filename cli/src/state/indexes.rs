@@ -56,7 +56,7 @@ fn hex(bytes: &[u8]) -> String {
     Vec::from_iter(digits).concat()
 }
 
-fn add_field(line: &mut Value, name: &str, bytes: &[u8]) {
+pub(super) fn add_field(line: &mut Value, name: &str, bytes: &[u8]) {
     match str::from_utf8(bytes) {
         Ok(text) => line[name] = text.into(),
         Err(_) => line[format!("{name}_hex")] = hex(bytes).into(),

@@ -7,10 +7,10 @@ use clap::Args;
 use funk::runtime::Environment;
 use funk_state::{EntityClient, Error};
 use futures_util::stream::{self, StreamExt};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::jobs::{Details, Filter, Job, State};
-use super::shards::{IN_FLIGHT, Item, Shards};
+use super::shards::{IN_FLIGHT, Item, Items, Shards};
 use crate::failure::Failure;
 
 pub(super) const ABORT_REASON: &str = "an operator has cancelled the job";
@@ -30,7 +30,8 @@ pub(super) struct Bulk {
     json: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Repair {
     Retry,
     Cancel,
@@ -53,7 +54,7 @@ impl Repair {
         }
     }
 
-    fn check(self, state: Option<State>) -> Result<(), Failure> {
+    pub(super) fn check(self, state: Option<State>) -> Result<(), Failure> {
         let problem = match state {
             None => {
                 "name a kind and a key, or select jobs with --failed or --state; other filters only narrow that"
@@ -82,6 +83,29 @@ impl Repair {
             (_, Self::Compensate) => entities.abort_job(kind, key, name, ABORT_REASON).await,
         }
     }
+
+    /// Changes at most `rate` jobs a second. After a delay it does not catch up, because the rate protects an outside service.
+    pub(super) fn apply_all<'a>(
+        self,
+        entities: &'a EntityClient,
+        jobs: &'a [Job],
+        rate: NonZeroU32,
+    ) -> Items<'a, bool> {
+        let environment = Environment::current();
+        let mut next = environment.now();
+        let paced = stream::iter(0..jobs.len()).then(move |number| {
+            let earliest = environment.now().0.saturating_sub(SLACK.as_nanos() as u64);
+            next = next.max(funk::time::Time(earliest));
+            let turn = environment.sleep_until(next);
+            next = next + Duration::from_secs(1) / rate.get();
+            async move {
+                turn.await;
+                number
+            }
+        });
+        let repairs = paced.map(move |number| self.apply(entities, &jobs[number]));
+        repairs.buffer_unordered(IN_FLIGHT).boxed()
+    }
 }
 
 fn count(jobs: usize) -> String {
@@ -103,21 +127,7 @@ impl Bulk {
             return crate::write_out(jobs.iter().map(|job| job.line(self.json)).chain(summary));
         }
         let bar = super::progress(Some(jobs.len() as u64), "{wide_bar} {pos} of {len} jobs");
-        let environment = Environment::current();
-        let mut next = environment.now();
-        // After a delay it does not catch up, because the rate protects an outside service.
-        let paced = stream::iter(&jobs).then(|job| {
-            let earliest = environment.now().0.saturating_sub(SLACK.as_nanos() as u64);
-            next = next.max(funk::time::Time(earliest));
-            let turn = environment.sleep_until(next);
-            next = next + Duration::from_secs(1) / self.rate.get();
-            async move {
-                turn.await;
-                job
-            }
-        });
-        let repairs = paced.map(|job| repair.apply(all.entities, job));
-        let mut results = std::pin::pin!(repairs.buffer_unordered(IN_FLIGHT));
+        let mut results = repair.apply_all(all.entities, &jobs, self.rate);
         let mut counts = Counts {
             matched: jobs.len(),
             ..Counts::default()

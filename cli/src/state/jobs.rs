@@ -5,7 +5,7 @@ use funk::ShardId;
 use funk::runtime::Environment;
 use funk_state::{EntityClient, Error, Exported, FailedJob, JobStatus, LimitedStep, UnreadSignals};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::kind_and_key;
 use super::shards::{IN_FLIGHT, Item, Items, Shards, items};
@@ -14,7 +14,7 @@ use crate::failure::Failure;
 /// The end of a wait without a timeout.
 const NEVER_MS: u64 = i64::MAX as u64;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum State {
     /// It runs, or is about to, and has not failed
@@ -32,13 +32,15 @@ pub(super) enum State {
 }
 
 /// Selects jobs of all entities.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Filter {
     /// Only jobs in this state
     #[arg(long, value_enum, conflicts_with = "key")]
     state: Option<State>,
     /// Only jobs that have failed for good and are kept: the same as --state failed
     #[arg(long, conflicts_with_all = ["state", "key"])]
+    #[serde(skip)]
     failed: bool,
     /// Only jobs of entities of this kind
     #[arg(
@@ -116,7 +118,7 @@ impl Job {
     }
 }
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     Environment::current().wall_nanos() / 1_000_000
 }
 

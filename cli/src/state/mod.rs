@@ -5,6 +5,7 @@ mod backup;
 mod changes;
 mod compact;
 mod connection;
+pub(crate) mod console;
 mod entities;
 mod failing;
 mod import;
@@ -34,6 +35,7 @@ use shards::{Shards, items};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
+  funk state console                       a web page with problems, jobs and entities, on this machine
   funk state get cart ann                  one entity, as a line of JSON
   funk state list cart                     the keys of one kind
   funk state find order status --term new  the keys with a term in an index
@@ -73,6 +75,8 @@ pub(crate) struct StateArgs {
 
 #[derive(Subcommand, Debug)]
 enum Command {
+    /// Serve a web page on this machine that shows problems, jobs and entities, until it is stopped
+    Console(console::ConsoleArgs),
     /// Print one entity as a line of JSON
     Get {
         /// Name of its kind
@@ -380,6 +384,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Import { connection, .. }) = &command
     else {
         return match &command {
+            Command::Console(arguments) => arguments.run().await,
             Command::Restore(arguments) => arguments.run().await,
             Command::Archive(arguments) => arguments.run().await,
             Command::History(arguments) => arguments.run().await,
@@ -583,7 +588,7 @@ async fn execute(
             ..
         } => compact::run(entities, forget, *trim_feed, *json).await,
         Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
-        Command::Restore(_) | Command::Archive(_) | Command::History(_) => {
+        Command::Console(_) | Command::Restore(_) | Command::Archive(_) | Command::History(_) => {
             unreachable!("these connect by themselves")
         }
         Command::Suspend(_) => done(

@@ -50,6 +50,12 @@ impl Owner {
         self.key(KeyType::Row, collection, item)
     }
 
+    /// Whether a key is that of a row in one of its collections.
+    pub(crate) fn has_row(self, key: &[u8]) -> bool {
+        let owner = key.strip_prefix(&[KeyType::Row as u8]);
+        owner.is_some_and(|owner| owner.starts_with(&self.0))
+    }
+
     pub(crate) fn entry(self, log: CollectionId, index: u64) -> Bytes {
         self.row(log, &index.to_be_bytes())
     }

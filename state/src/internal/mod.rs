@@ -1,4 +1,4 @@
-//! What `funk-proxy`, the simulator and the fuzzer need beyond the public API. Not covered by semantic versioning.
+//! What `funk-proxy`, the console, the simulator and the fuzzer need beyond the public API. Not covered by semantic versioning.
 //!
 //! `Entities::serve_logs` and `Store::control` are hidden too, and defined beside the private code that they use.
 
@@ -9,3 +9,5 @@ pub mod fuzzing;
 #[cfg(feature = "http")]
 pub mod rerun;
 pub mod time;
+
+pub use crate::operator::views;

@@ -49,7 +49,7 @@ pub struct UnreadSignals {
 }
 
 impl FailedJob {
-    fn new(entity: &RecordKey, job: String, kept: Kept) -> Self {
+    pub(super) fn new(entity: &RecordKey, job: String, kept: Kept) -> Self {
         Self {
             entity: line(entity, None),
             job,
@@ -62,7 +62,7 @@ impl FailedJob {
 }
 
 impl UnreadSignals {
-    fn new(entity: &RecordKey, job: String, left: Left) -> Self {
+    pub(super) fn new(entity: &RecordKey, job: String, left: Left) -> Self {
         Self {
             entity: line(entity, None),
             job,

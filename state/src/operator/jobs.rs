@@ -47,7 +47,7 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
-    fn new(report: JobReport) -> Self {
+    pub(super) fn new(report: JobReport) -> Self {
         let wait = |takes_signal| {
             let wait = report.wait.clone();
             wait.filter(|wait| wait.takes_signal == takes_signal)

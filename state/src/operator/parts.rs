@@ -133,7 +133,7 @@ impl ExportedRow {
         }
     }
 
-    fn key_and_value(&self) -> Result<(Option<Bytes>, State), Error> {
+    pub(super) fn key_and_value(&self) -> Result<(Option<Bytes>, State), Error> {
         let Self {
             key,
             key_hex,

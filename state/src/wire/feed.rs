@@ -52,6 +52,37 @@ pub(crate) enum FeedCall {
     ClockStep { from_ms: u64, to_ms: u64 },
     /// Responds with a [`HandlerFailure`] for each handler that is failing.
     Failures,
+    /// Responds with what is [`Recent`] for an entity. Without `from` it begins at the feed's end.
+    Recent {
+        kind: String,
+        key: Bytes,
+        from: Option<Backwards>,
+    },
+}
+
+/// Where a read towards the feed's start continues.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Backwards {
+    /// The records that start before this offset are left.
+    pub(crate) before: u64,
+    /// So many of the entity's changes in the newest of them have been read.
+    pub(crate) skipped: usize,
+}
+
+/// What a stretch of the feed has about one entity, newest first.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Recent {
+    pub(crate) changes: Vec<crate::types::feed::Change>,
+    /// The [id](row_id) of each row that was written, with the time. Unlike the changes, these include the rows of jobs.
+    pub(crate) writes: Vec<(String, u64)>,
+    /// The time of the oldest record that was read.
+    pub(crate) since_ms: Option<u64>,
+    pub(crate) next: Option<Backwards>,
+}
+
+/// Stands for the key of a row.
+pub(crate) fn row_id(key: &[u8]) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(key))
 }
 
 /// What shows whether an archive belongs to a cluster (rule A6).

@@ -1,4 +1,4 @@
-//! Bounded views of the stored state, and the repair of jobs, as `funk state` has them.
+//! The API for tests: bounded views of the stored rows, and the repair of jobs. Its responses are released, so the page has an API of its own.
 
 use std::sync::Arc;
 
@@ -75,16 +75,12 @@ pub(super) fn parameter(query: Option<&str>, wanted: &str) -> Option<String> {
         .find_map(|(name, value)| (name == wanted && !value.is_empty()).then(|| value.into_owned()))
 }
 
-pub(super) fn invalid(reason: impl Into<String>) -> Rejection {
-    Rejection(StatusCode::BAD_REQUEST, reason.into())
-}
-
 pub(super) fn kind_and_key(query: Option<&str>) -> Result<(KindName, String), Rejection> {
     let key = parameter(query, "key")
-        .ok_or_else(|| invalid("name the entity: /entity?kind=KIND&key=KEY"))?;
+        .ok_or_else(|| Rejection::invalid("name the entity: /entity?kind=KIND&key=KEY"))?;
     let kind = parameter(query, "kind");
     let kind = kind.as_deref().unwrap_or(KIND).parse::<KindName>();
-    Ok((kind.map_err(invalid)?, key))
+    Ok((kind.map_err(Rejection::invalid)?, key))
 }
 
 pub(super) async fn entity(
@@ -107,7 +103,9 @@ pub(super) async fn repair_job(
     let job = parameter(query.as_deref(), "job")
         .filter(|_| matches!(action.as_str(), "retry" | "cancel"))
         .ok_or_else(|| {
-            invalid("expected /job/retry or /job/cancel, with ?kind=KIND&key=KEY&job=NAME")
+            Rejection::invalid(
+                "expected /job/retry or /job/cancel, with ?kind=KIND&key=KEY&job=NAME",
+            )
         })?;
     let (client, _) = connect(&fleet).await?;
     let entities = EntityClient::from(client.clone());

@@ -1,4 +1,4 @@
-//! The recent changes of one entity, from the feed.
+//! The API for tests: the recent changes of one entity, from the feed.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use funk_state::EntityClient;
 use funk_state::feed::{Changes, FeedError, Start};
 use serde_json::{Value, json};
 
-use super::entities::{MAX_VALUE_BYTES, clip, connect, invalid, kind_and_key, parameter};
+use super::entities::{MAX_VALUE_BYTES, clip, connect, kind_and_key, parameter};
 use super::{Rejection, respond};
 use crate::dev::fleet::Fleet;
 
@@ -24,7 +24,7 @@ pub(super) async fn history(
     let start = match parameter(query.as_deref(), "after") {
         Some(text) => Start::After(
             text.parse()
-                .map_err(|_| invalid("`after` is no position"))?,
+                .map_err(|_| Rejection::invalid("`after` is no position"))?,
         ),
         None => Start::Oldest,
     };

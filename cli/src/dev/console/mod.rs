@@ -1,122 +1,39 @@
-//! The console of `funk dev`: a page and the HTTP API behind it. Only this console shows state; that of a node never does.
+//! The port `--console` of `funk dev`: the [console](crate::state::console), the actions on nodes, and the documented API for tests.
 
 mod entities;
 mod history;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, ORIGIN, X_CONTENT_TYPE_OPTIONS,
-};
-use axum::http::uri::Authority;
-use axum::middleware::{Next, from_fn};
-use axum::response::{IntoResponse, Response};
+use axum::middleware::from_fn;
+use axum::response::Response;
 use axum::routing::{get, post};
-use funk::{Cluster, Role};
-use funk_http::internal::Stage;
+use funk::Role;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::fleet::{Action, ActionError, Fleet};
 use super::node::Node;
-
-/// The page cannot execute stored text, send it elsewhere, or be framed.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-
-struct Rejection(StatusCode, String);
-
-impl Rejection {
-    fn unavailable(why: impl ToString) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
-    }
-}
-
-impl IntoResponse for Rejection {
-    fn into_response(self) -> Response {
-        (self.0, self.1 + "\n").into_response()
-    }
-}
-
-/// A node's console without a node, for its style sheet.
-struct StyleOnly;
-
-impl Stage for StyleOnly {
-    fn cluster(&self) -> Option<Cluster> {
-        None
-    }
-}
+use crate::state::console::access::same_origin;
+use crate::state::console::dev_routes;
+use crate::state::console::http::{Rejection, respond};
 
 pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
-    let file = |kind: &'static str, text: &'static str| {
-        get(move || async move { ([(CONTENT_TYPE, kind)], text) })
-    };
+    let nodes = fleet.nodes.iter().map(|node| node.listen).collect();
+    let console = dev_routes(fleet.launch.dir.cluster.clone(), nodes);
     Router::new()
-        .route(
-            "/",
-            file("text/html; charset=utf-8", include_str!("page.html")),
-        )
-        .route(
-            "/page.css",
-            file("text/css; charset=utf-8", include_str!("page.css")),
-        )
-        .route(
-            "/page.js",
-            file("text/javascript; charset=utf-8", include_str!("page.js")),
-        )
-        .route(
-            "/history.js",
-            file("text/javascript; charset=utf-8", include_str!("history.js")),
-        )
-        .route_service(
-            "/console/page.css",
-            funk_http::internal::console(Arc::new(StyleOnly)),
-        )
         .route("/status", get(status))
         .route("/nodes/{name}/{action}", post(act))
         .route("/keys", get(entities::keys))
         .route("/entity", get(entities::entity))
         .route("/history", get(history::history))
         .route("/job/{action}", post(entities::repair_job))
-        .layer(from_fn(same_origin))
         .with_state(fleet)
-}
-
-/// Keeps other web pages out. Browsers name their `Origin` in every POST, and DNS rebinding needs a host name.
-async fn same_origin(request: Request, next: Next) -> Response {
-    let headers = request.headers();
-    let host = headers
-        .get(HOST)
-        .and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
-    let host = request.uri().authority().cloned().or(host).filter(|host| {
-        let name = host.host().trim_matches(['[', ']']);
-        name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-    });
-    let Some(host) = host else {
-        let why = "open the console by its IP address, or as `localhost`";
-        return Rejection(StatusCode::MISDIRECTED_REQUEST, why.to_owned()).into_response();
-    };
-    if headers
-        .get(ORIGIN)
-        .is_some_and(|origin| *origin != format!("http://{host}"))
-    {
-        let why = "other web pages cannot use the console";
-        return Rejection(StatusCode::FORBIDDEN, why.to_owned()).into_response();
-    }
-    let headers = [
-        (CACHE_CONTROL, "no-store"),
-        (CONTENT_SECURITY_POLICY, POLICY),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ];
-    (headers, next.run(request).await).into_response()
-}
-
-fn respond(body: &Value) -> Response {
-    ([(CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+        .merge(console)
+        .layer(from_fn(same_origin))
 }
 
 async fn status(State(fleet): State<Arc<Fleet>>) -> Response {

@@ -1,10 +1,13 @@
 //! The console: its page in a real browser, the limits of its API, and who may use it.
 
+use std::process::Command;
+
 use funk_harness::browser::{Page, browser, line_with, word_with};
 use funk_harness::http::send_raw;
+use funk_harness::process::{PATIENCE, Process, funk};
 use serde_json::{Value, json};
 
-use super::{Dev, Project, SERVER, ask, host, request};
+use super::{Dev, Project, SERVER, ask, exits, host, request};
 use crate::common::{heavy, until};
 
 const HANDLERS: [&str; 4] = ["--timer", "/timer", "--inbox", "/inbox"];
@@ -18,19 +21,30 @@ fn store(dev: &Dev, key: &str, changes: &[Value]) {
     dev.post(&format!("/batch/{key}"), &json!(changes).to_string());
 }
 
+/// Clicks the first button or link in `parent` that has this label.
 async fn press(page: &mut Page, parent: &str, label: &str) {
-    let buttons = format!("[...document.querySelectorAll('{parent} button')]");
+    let controls = format!("[...document.querySelectorAll('{parent} :is(button, a)')]");
     page.until(&format!(
-        "{buttons}.some((button) => button.textContent === '{label}' && !button.click())"
+        "{controls}.some((control) => control.textContent === '{label}' && !control.click())"
     ))
     .await;
 }
 
 async fn shows(page: &mut Page, selector: &str, text: &str) {
+    let all = format!("[...document.querySelectorAll('{selector}')]");
     page.until(&format!(
-        "document.querySelector('{selector}')?.textContent.includes('{text}')"
+        "{all}.some((element) => element.textContent.includes('{text}'))"
     ))
     .await;
+}
+
+/// Opens the page, and on it the entity with this key.
+async fn open_entity(browser: &str, dev: &Dev, key: &str) -> Page {
+    let url = format!("http://{}", dev.console);
+    let mut page = Page::open(word_with(browser, "ws://"), &url).await;
+    press(&mut page, "nav", "Entities").await;
+    press(&mut page, "#results", key).await;
+    page
 }
 
 #[test]
@@ -56,54 +70,52 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
         ),
     ];
     store(&dev, "%3Cb%3Eann", &changes);
+    for total in ["9007199254740992", "9007199254740993"] {
+        let value = format!(r#"{{"name": "{MARKUP}", "cart": {{"total": {total}}}}}"#);
+        store(&dev, "%3Cb%3Eann", &[change("PUT", "", &value)]);
+    }
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let page =
-            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
-        page.look(1280, 960, "light").await;
-        press(page, "#keys", "<b>ann").await;
-        for part in ["value", "row", "entry", "blocked", "delayed"] {
-            shows(page, "#entity", &format!("{part} {MARKUP}")).await;
+        let page = &mut open_entity(&at, &dev, "<b>ann").await;
+        for part in ["row", "entry", "blocked", "delayed"] {
+            shows(page, "section:not(#history)", &format!("{part} {MARKUP}")).await;
         }
         for text in [
+            "9007199254740993",
             "<b>apples",
             "/wA=",
             "remind",
-            "every 3600 s",
+            "every 1 h",
             "@yearly in Asia/Tokyo",
-            "The first message fails",
+            "The first message has failed",
         ] {
-            shows(page, "#entity", text).await;
+            shows(page, "section:not(#history)", text).await;
         }
+        shows(page, "#history del", &format!("value {MARKUP}")).await;
+        shows(page, "#history del", "cart.total: 9007199254740992").await;
+        shows(page, "#history ins", "cart.total: 9007199254740993").await;
         assert_eq!(
             page.evaluate("document.querySelectorAll('img, b').length")
                 .await,
             Ok(0.into())
         );
-        for (button, state) in [
-            ("pause", "paused"),
-            ("resume", "running"),
-            ("kill", "killed"),
-            ("restart", "running"),
-        ] {
-            press(page, "#n2", button).await;
-            shows(page, "#n2 .said", state).await;
-            page.picture(&format!("dev-{state}")).await;
-        }
-        shows(page, "#timeline", "kill n2").await;
-        store(&dev, "%3Cb%3Eann", &[change("PUT", "", "changed")]);
-        shows(page, "#entity", "changed").await;
-        shows(page, "#history del", &format!("value {MARKUP}")).await;
-        for total in ["9007199254740992", "9007199254740993"] {
-            let value = format!(r#"{{"name": "ann", "cart": {{"total": {total}}}}}"#);
-            store(&dev, "%3Cb%3Eann", &[change("PUT", "", &value)]);
-        }
-        shows(page, "#history del", "cart.total: 9007199254740992").await;
-        shows(page, "#history ins", "cart.total: 9007199254740993").await;
-        page.picture("dev-history").await;
         page.look(380, 1200, "dark").await;
         page.until("document.documentElement.scrollWidth <= innerWidth")
             .await;
         page.picture("dev-narrow").await;
+        page.look(1280, 960, "light").await;
+        press(page, "nav", "Overview").await;
+        for (button, state) in [
+            ("Pause", "paused"),
+            ("Resume", "running"),
+            ("Kill", "killed"),
+            ("Restart", "running"),
+        ] {
+            press(page, "[data-key=n2]", &format!("{button}…")).await;
+            press(page, "dialog[open]", button).await;
+            shows(page, "[data-key=n2] .badge", state).await;
+            page.picture(&format!("dev-{state}")).await;
+        }
+        shows(page, "#faults", "kill n2").await;
         // A read during an election may get 503.
         page.errors
             .retain(|error| !error.to_string().contains("status of 503"));
@@ -126,23 +138,13 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
     ];
     store(&dev, "ann", &changes);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let page =
-            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
-        press(page, "#keys", "ann").await;
-        for text in [
-            "for attempt 2",
-            "Steps of fulfil",
-            "Unread signals",
-            "payment",
-        ] {
-            shows(page, "#entity", text).await;
-        }
-        press(page, "#entity", "cancel").await;
-        page.until("!document.querySelector('#entity').textContent.includes('Steps of fulfil')")
-            .await;
-        page.until("!document.querySelector('#entity').textContent.includes('for attempt')")
-            .await;
-        shows(page, "#entity", "payment").await;
+        let page = &mut open_entity(&at, &dev, "ann").await;
+        shows(page, ".timeline", "has failed 1 time; its next attempt").await;
+        shows(page, ".timeline", "Signal payment has arrived").await;
+        press(page, "#jobs", "Cancel…").await;
+        press(page, "dialog[open]", "Cancel the job").await;
+        shows(page, "#jobs h3", "Unread signals").await;
+        shows(page, ".timeline", "Signal payment has arrived").await;
     });
 }
 
@@ -185,17 +187,23 @@ fn the_pages_show_failures_and_terms_but_no_internal_lines() {
             .contains("funk:trace")
     );
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let page =
-            &mut Page::open(word_with(&at, "ws://"), &format!("http://{}", dev.console)).await;
-        press(page, "#keys", "order ann").await;
-        for text in ["[7]version 2", "[unpaid, 42 (", "later", " times: ", "500 "] {
-            shows(page, "#entity", text).await;
+        let page = &mut open_entity(&at, &dev, "ann").await;
+        for text in [
+            "[7]version 2",
+            "[unpaid, 42 (",
+            "later",
+            "Has failed",
+            "500 ",
+        ] {
+            shows(page, "main", text).await;
         }
-        page.until("!/funk[:.](v2|trace)/.test(document.querySelector('#entity').textContent)")
+        page.until("!/funk[:.](v2|trace)/.test(document.querySelector('main').textContent)")
             .await;
-        shows(page, "#n1", "timers fail").await;
-        shows(page, "#summary", "warnings of n1").await;
+        press(page, "nav", "Overview").await;
+        shows(page, ".problem", "Timers fail").await;
         page.picture("dev-failures").await;
+        press(page, ".problem", "Timers fail").await;
+        shows(page, "main td", "remind").await;
         let page = &mut Page::open(
             word_with(&at, "ws://"),
             status["nodes"][0]["console"].as_str().unwrap(),
@@ -265,6 +273,7 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
         "GET /entity?key=secret-key",
         "GET /history?key=secret-key",
         "GET /keys",
+        "GET /api/keys",
         "POST /nodes/n1/kill",
     ] {
         for (headers, status) in [
@@ -283,6 +292,7 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
         assert_eq!(ask(&production, &line.replace(" /", " /console/")).0, 404);
     }
     assert_eq!(ask(&dev.console, "GET /nodes/n1/kill").0, 405);
+    check_guards_of_state_console(&project, &dev);
     assert_eq!(dev.read("/status")["faults"], 0);
 
     let live = send_raw(
@@ -293,5 +303,49 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
     for path in ["/console", "/status", "/metrics"] {
         let (status, body) = ask(&production, &format!("GET {path}"));
         assert!(status == 200 && !body.contains("secret"), "{body}");
+    }
+}
+
+/// `funk state console` for the nodes of `dev`, which has the key `secret-key`.
+fn check_guards_of_state_console(project: &Project, dev: &Dev) {
+    let status = dev.read("/status");
+    let [cluster, node] = [&status["cluster"], &status["nodes"][0]["connect"]];
+    let start = |name: &str, flags: &[&str]| {
+        let mut command = Command::new(funk());
+        command.args(["state", "console", "--cluster", cluster.as_str().unwrap()]);
+        command.args(["--connect", node.as_str().unwrap()]);
+        command.args(flags);
+        Process::spawn(command, &project.0, name)
+    };
+    let open = start("open", &["--http", "0.0.0.0:0"]);
+    exits(open, 2, &["not a loopback address"]);
+
+    for (flags, repaired) in [(&[][..], 403), (&["--allow-changes"], 409)] {
+        let console = start("console", &[&["--http", "0"], flags].concat());
+        let url = console.stdout.wait(0, PATIENCE, |line| {
+            Some(line.split_once("http://")?.1.to_owned())
+        });
+        let url = url.unwrap_or_else(|| panic!("{}", console.describe()));
+        let (address, token) = url.split_once("/#token=").unwrap();
+        let send = |line: &str, token: &str, headers: &str| {
+            let headers = format!("authorization: Bearer {token}\r\n{headers}");
+            let send = || request(address, line, &headers, "");
+            until(send, |(status, _)| *status != 503)
+        };
+        let (read, own) = (
+            "GET /api/entity?kind=proxy&key=secret-key",
+            "host: localhost",
+        );
+        assert!(send(read, token, own).1.contains("secret-value"));
+        for wrong in ["", &token[..31], &"0".repeat(32)] {
+            assert_eq!(send(read, wrong, own).0, 401, "{wrong}");
+        }
+        assert_eq!(ask(address, read).0, 401);
+        assert_eq!(send(read, token, "host: other.example").0, 421);
+        let foreign = "host: localhost\r\norigin: http://other.example";
+        assert_eq!(send(read, token, foreign).0, 403);
+        // With the flag, it finds that there is no such job.
+        let repair = "POST /api/repair?kind=proxy&key=secret-key&action=cancel-job&job=none";
+        assert_eq!(send(repair, token, own).0, repaired);
     }
 }

@@ -20,6 +20,7 @@ mod handlers;
 mod pages;
 mod positions;
 mod reads;
+mod recent;
 mod rollbacks;
 mod scan;
 mod upkeep;
@@ -162,6 +163,9 @@ impl Feed {
                     respond(self.record_clock_step(from_ms, to_ms))
                 }
                 FeedCall::Failures => respond(Ok(self.failures.list())),
+                FeedCall::Recent { kind, key, from } => {
+                    respond(self.recent(&kind, &key, from).await)
+                }
             }
         };
         tokio::select! {

@@ -1,0 +1,1 @@
+"""The console of `funk state console` in a real browser, against a cluster with TLS."""

@@ -1,0 +1,64 @@
+//! The views of one entity.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use funk_state::feed::FeedError;
+use funk_state::internal::views;
+use serde_json::json;
+
+use super::http::{Parameters, Reply, respond};
+use super::session::Session;
+use crate::state::jobs::{Details, Job};
+
+pub(super) async fn summary(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, shards)) = (parameters.entity()?, session.connect().await?);
+    let mut summary = views::summary(&entities, kind, &key, shards).await?;
+    let present = summary.present_jobs.drain(..).map(Details::Present);
+    let kept = summary.kept_jobs.drain(..).map(Details::Failed);
+    let unread = summary.unread_jobs.drain(..).map(Details::Unread);
+    let jobs = Vec::from_iter(present.chain(kept).chain(unread).map(Job::from));
+    let mut view = json!(summary);
+    view["jobs"] = json!(jobs);
+    Ok(respond(&view))
+}
+
+pub(super) async fn timeline(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    let timeline = views::timeline(&entities, kind, &key, parameters.required("job")?);
+    Ok(respond(&timeline.await?))
+}
+
+pub(super) async fn map(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    let name = parameters.required("name")?;
+    let page = views::items(&entities, kind, &key, name, parameters.cursor());
+    Ok(respond(&page.await?))
+}
+
+pub(super) async fn log(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    let name = parameters.required("name")?;
+    let page = views::entries(&entities, kind, &key, name, parameters.cursor());
+    Ok(respond(&page.await?))
+}
+
+pub(super) async fn messages(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    let page = views::messages(&entities, kind, &key, parameters.cursor());
+    Ok(respond(&page.await?))
+}
+
+pub(super) async fn rejected(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    let page = views::rejected(&entities, kind, &key, parameters.cursor());
+    Ok(respond(&page.await?))
+}
+
+pub(super) async fn history(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let ((kind, key), (entities, _)) = (parameters.entity()?, session.connect().await?);
+    match views::history(&entities, kind, &key, parameters.cursor()).await {
+        Err(FeedError::Off) => Ok(respond(&json!({"items": [], "is_off": true}))),
+        history => Ok(respond(&history?)),
+    }
+}

@@ -1,0 +1,128 @@
+//! The lists that span entities: kinds, keys, the terms of an index, jobs, inboxes and failing timers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use funk_state::internal::views::{self, Page, Shown};
+use serde_json::{Value, json};
+
+use super::http::{Parameters, Rejection, Reply, respond};
+use super::session::Session;
+use super::sweep::sweep;
+use crate::state::indexes::add_field;
+use crate::state::jobs::{Details, Job};
+
+const KEYS_PER_REQUEST: usize = 100;
+const JOBS_PER_REQUEST: usize = 500;
+/// A list has so much of each value.
+const PREVIEW_BYTES: usize = 200;
+
+pub(super) async fn kinds(State(session): State<Arc<Session>>) -> Reply {
+    let (entities, _) = session.connect().await?;
+    Ok(respond(&views::kinds(&entities).await?))
+}
+
+pub(super) async fn indexes(State(session): State<Arc<Session>>) -> Reply {
+    let (entities, _) = session.connect().await?;
+    Ok(respond(&entities.indexes().await?))
+}
+
+/// All keys, or those of a `kind` with a `prefix`. The first page has the key that equals the prefix, so a later one may repeat it.
+pub(super) async fn keys(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, shards) = &session.connect().await?;
+    let prefix = parameters.optional("prefix").unwrap_or_default().as_bytes();
+    let filter = parameters.optional("kind").map(|kind| (kind, prefix));
+    let read = |shard, cursor: String| async move {
+        views::keys(entities, shard, filter, PREVIEW_BYTES, &cursor).await
+    };
+    let mut swept = sweep(*shards, parameters.cursor(), KEYS_PER_REQUEST, read).await?;
+    if parameters.cursor().is_empty() && !prefix.is_empty() {
+        let own = read(funk::key::shard_of(prefix, *shards), String::new()).await?;
+        let first = own.items.into_iter().next();
+        let exact = first.filter(|first| first.entity.key_bytes().as_deref() == Some(prefix));
+        swept.items.extend(exact);
+    }
+    Ok(respond(&swept))
+}
+
+/// The entities with a `term` in an `index`, as `funk state find` has them. With `is_prefix`, their terms only begin with it.
+pub(super) async fn find(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, _) = session.connect().await?;
+    let kind = parameters.required("kind")?;
+    let mut query = entities.find_by_name(kind, parameters.required("index")?, None);
+    if let Some(text) = parameters.optional("term") {
+        let term = match parameters.optional("is_typed") {
+            Some(_) => serde_json::from_str(text)
+                .map_err(|error| Rejection::invalid(format!("the term is not JSON: {error}")))?,
+            None => Value::from(text),
+        };
+        query = match parameters.optional("is_prefix") {
+            Some(_) => query.prefix(term),
+            None => query.equal(term),
+        };
+    }
+    let cursor = parameters.optional("after").map(str::to_owned);
+    let query = query.cursor(cursor).limit(KEYS_PER_REQUEST);
+    let page = query.wait(Duration::ZERO).values().await?;
+    let items = page.entries.iter().map(|found| {
+        let term = found.term.as_bytes();
+        let value = found.value.as_ref();
+        let mut item = json!({
+            "kind": kind,
+            "term": Shown::of_term(term),
+            "value": value.map(|value| Shown::of_bytes(value, PREVIEW_BYTES)),
+        });
+        add_field(&mut item, "key", &found.key);
+        item
+    });
+    Ok(respond(&Page::new(items.collect(), page.next)))
+}
+
+/// One `list` of jobs, as lines of `funk state jobs --json`. Each list is a range of keys, so none has to pass over the jobs of another.
+pub(super) async fn jobs(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, shards) = &session.connect().await?;
+    let (job, cursor) = (parameters.optional("job"), parameters.cursor());
+    let swept = match parameters.required("list")? {
+        list @ ("active" | "waiting") => {
+            let read = |shard, cursor: String| async move {
+                views::jobs(entities, shard, list == "waiting", &cursor).await
+            };
+            let swept = sweep(*shards, cursor, JOBS_PER_REQUEST, read).await?;
+            swept.map(Details::Present)
+        }
+        "kept" => {
+            let read =
+                |_, cursor: String| async move { views::kept_jobs(entities, job, &cursor).await };
+            let swept = sweep(1, cursor, JOBS_PER_REQUEST, read).await?;
+            swept.map(Details::Failed)
+        }
+        list @ ("unread" | "reported") => {
+            let read = |_, cursor: String| async move {
+                views::unread_jobs(entities, list == "reported", job, &cursor).await
+            };
+            let swept = sweep(1, cursor, JOBS_PER_REQUEST, read).await?;
+            swept.map(Details::Unread)
+        }
+        _ => return Err(Rejection::invalid("the parameter `list` is invalid")),
+    };
+    Ok(respond(&swept.map(Job::from)))
+}
+
+pub(super) async fn inboxes(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, shards) = &session.connect().await?;
+    let read =
+        |shard, cursor: String| async move { views::inboxes(entities, shard, &cursor).await };
+    let swept = sweep(*shards, parameters.cursor(), JOBS_PER_REQUEST, read).await?;
+    Ok(respond(&swept))
+}
+
+/// No index has the failing timers, so only the sweep's time bounds the number of entities that this reads.
+pub(super) async fn timers(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, shards) = &session.connect().await?;
+    let read = |shard, cursor: String| async move {
+        views::failing_timers(entities, shard, &cursor).await
+    };
+    let swept = sweep(*shards, parameters.cursor(), KEYS_PER_REQUEST, read).await?;
+    Ok(respond(&swept))
+}

@@ -1,0 +1,32 @@
+// Requests to the program that serves this page.
+
+const TOKEN = 'funk-token';
+
+/** Moves the token of the printed URL into this origin's storage, so that bookmarks and the history of the browser lack it. */
+export function takeToken() {
+  const [, token] = /^#token=(\w+)$/.exec(location.hash) ?? [];
+  if (!token) return;
+  localStorage.setItem(TOKEN, token);
+  history.replaceState(null, '', '#/');
+}
+
+/** A path with those parameters that have a value. */
+export function withQuery(path, parameters = {}) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null)).toString();
+  return query ? `${path}?${query}` : path;
+}
+
+async function request(method, path, parameters, body) {
+  const headers = { authorization: `Bearer ${localStorage.getItem(TOKEN)}` };
+  const response = await fetch(withQuery(path, parameters), { method, headers, body: JSON.stringify(body) }).catch(() => {
+    throw new Error('the program that serves this page is not running');
+  });
+  if (!response.ok) throw Object.assign(new Error((await response.text()).trim()), { status: response.status });
+  return response.status === 204 ? {} : response.json();
+}
+
+export const get = (path, parameters) => request('GET', path, parameters);
+export const post = (path, parameters, body) => request('POST', path, parameters, body);
+
+/** The parameters that name the entity of any item. */
+export const entityOf = ({ kind, key, key_hex }) => ({ kind, key, key_hex });

@@ -1,0 +1,121 @@
+// The data behind the page. A view reads its sources each time it is drawn. They load and refresh themselves for as long as it does.
+
+import { get, withQuery } from './api.js';
+
+const MIN_INTERVAL_MS = 3000;
+/** A source rests so many times as long as its last read took, which keeps an open page below 1 % of a core on the nodes. */
+const REST_FACTOR = 20;
+/** The same for a read of all shards, which keeps the nodes busy for most of its time. */
+const SWEEP_REST_FACTOR = 400;
+/** Data counts as old when its refresh is so late. */
+const OVERDUE_MS = 10_000;
+
+const sources = new Map();
+let used = new Set();
+let onChange = () => {};
+
+class Source {
+  data;
+  error;
+  /** When the read of `data` began. */
+  readAt;
+  dueAt = 0;
+  isLoading = false;
+  /** Counts the reads, so that one that was superseded is dropped. */
+  #reads = 0;
+
+  /**
+   * A list is read page by page until it has `wanted` items, or for `maxRequests`.
+   * `isSweep` marks a costly read, `isManual` one that never refreshes by itself, and `intervalMs` sets a fixed interval.
+   */
+  constructor(path, parameters, options) {
+    Object.assign(this, { path, parameters, wanted: 0, maxRequests: 20 }, options);
+  }
+
+  get isOld() {
+    return this.error !== undefined || Date.now() > this.dueAt + OVERDUE_MS;
+  }
+
+  async #readPages(data, isCurrent) {
+    for (let requests = 0; requests < this.maxRequests; requests++) {
+      const page = await get(this.path, data ? { ...this.parameters, after: data.next } : this.parameters);
+      if (!isCurrent()) break;
+      data = data ? appended(data, page) : page;
+      if (!data.next || data.items.length >= this.wanted) break;
+      // The first pages appear at once. A refresh keeps the whole earlier list until it has ended.
+      if (!this.data || (this.error === undefined && this.data.isPartial)) {
+        this.data = { ...data, isPartial: true };
+        onChange();
+      }
+    }
+    return data;
+  }
+
+  /** Reads anew, or with `earlier` continues that list. */
+  async load(earlier) {
+    const [begun, read] = [Date.now(), ++this.#reads];
+    const isCurrent = () => read === this.#reads && sources.get(withQuery(this.path, this.parameters)) === this;
+    this.isLoading = true;
+    if (!this.data) this.dueAt = Infinity;
+    const { data, error } = await this.#readPages(earlier, isCurrent).then((data) => ({ data }), (error) => ({ error }));
+    if (!isCurrent()) return;
+    const rest = Math.max(MIN_INTERVAL_MS, (Date.now() - begun) * (this.isSweep ? SWEEP_REST_FACTOR : REST_FACTOR));
+    if (data) this.data = data;
+    if (data && !earlier) this.readAt = begun;
+    // A refresh would drop the further pages that the reader has asked for.
+    this.dueAt = error ? Date.now() + MIN_INTERVAL_MS : this.isManual || earlier ? Infinity : Date.now() + (this.intervalMs ?? rest);
+    [this.error, this.isLoading] = [error, false];
+    onChange();
+  }
+
+  readMore() {
+    this.wanted += this.data.items.length;
+    this.load(this.data);
+    onChange();
+  }
+}
+
+function appended(earlier, page) {
+  const fields = Object.entries(page).map(([name, value]) => [name, Array.isArray(value) ? [...earlier[name], ...value] : value]);
+  return { ...Object.fromEntries(fields), since_ms: page.since_ms ?? earlier.since_ms };
+}
+
+/** The source for a request. It begins to load if it is new. */
+export function read(path, parameters = {}, options = {}) {
+  const url = withQuery(path, parameters);
+  if (!sources.has(url)) {
+    sources.set(url, new Source(path, parameters, options));
+    sources.get(url).load();
+  }
+  used.add(url);
+  return sources.get(url);
+}
+
+/** The nodes and their problems, and the mode of this console. */
+export const readCluster = () => read('api/cluster', {}, { intervalMs: MIN_INTERVAL_MS });
+
+/** Calls `draw`, and forgets the sources that it has not read. */
+export function track(draw) {
+  used = new Set();
+  draw();
+  for (const url of sources.keys()) if (!used.has(url)) sources.delete(url);
+}
+
+/** The sources of the present view. */
+export const usedSources = () => [...used].map((url) => sources.get(url));
+
+export function refreshAll() {
+  for (const source of sources.values()) source.load();
+  onChange();
+}
+
+/** Refreshes the sources that are due, while the page is visible. Calls `redraw` after each change. */
+export function startRefreshing(redraw) {
+  onChange = redraw;
+  const refreshDue = () => {
+    for (const source of sources.values()) if (!document.hidden && !source.isLoading && source.dueAt <= Date.now()) source.load();
+    if (!document.hidden) redraw();
+  };
+  setInterval(refreshDue, 1000);
+  document.addEventListener('visibilitychange', refreshDue);
+}

@@ -1,0 +1,29 @@
+// How did it get that way? The recent changes of an entity, each as the difference from the value before.
+
+import { stateCommand } from '../commands.js';
+import { differences } from '../differences.js';
+import { h } from '../dom.js';
+import { oneLine, time, visible } from '../format.js';
+import { read } from '../sources.js';
+import { commandLine, loaded, name, note, readMore, section, table, when } from '../widgets.js';
+
+/** Each request searches 1 MiB of the feed. */
+export const readHistory = (entity) => read('api/entity/history', entity, { isSweep: true, wanted: 50, maxRequests: 16 });
+
+function row({ timeMs, subject, lines, isFirst }) {
+  const remark = isFirst && h('small', 'No earlier value is known.');
+  return [when(timeMs), h('code', oneLine(subject)), h('div.difference', lines.map(([tag, text]) => h(tag, visible(text))), remark)];
+}
+
+export function history({ kind, key }, source) {
+  const draw = ({ items, is_off: isOff, since_ms: sinceMs, next }) => {
+    if (isOff) return note('The feed of changes is off. Start the nodes with ', name('--feed 256'), ' to record the changes of entities, and the times of steps.');
+    const reach = sinceMs ? `back to ${time(sinceMs)}` : 'in part';
+    return [
+      h('div', items.length ? table(['When', 'What', 'Difference'], differences(items).map(row)) : !next && note('The feed has no change of this entity.')),
+      readMore(source, `The feed was searched ${reach}.`, 'Search further back'),
+      key !== undefined && commandLine(stateCommand('changes', [], { kind, key })),
+    ];
+  };
+  return section('history', ['Recent changes', 'newest first'], loaded(source, draw));
+}

@@ -1,0 +1,20 @@
+//! The reads behind the console. Each costs a bounded amount of work, changes nothing, and has the program's terms instead of stored rows.
+//!
+//! All of them need an operator's certificate.
+
+mod entity;
+mod history;
+mod lists;
+mod page;
+mod timeline;
+mod value;
+
+pub use entity::{Collection, Item, Message, Rejected, Summary};
+pub use entity::{entries, items, messages, rejected, summary};
+pub use history::{Change, History, history};
+pub use lists::{
+    Inbox, Listed, failing_timers, inboxes, jobs, kept_jobs, keys, kinds, unread_jobs,
+};
+pub use page::Page;
+pub use timeline::{Timeline, timeline};
+pub use value::Shown;
