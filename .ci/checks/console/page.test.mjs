@@ -34,6 +34,15 @@ const press = (scope, name) => scope.getByRole('button', { name, exact: true }).
 const follow = (scope, name) => scope.getByRole('link', { name }).first().click();
 const dialogOf = (page) => page.getByRole('dialog');
 
+/** Costly lists refresh too seldom to wait for that. */
+function refreshUntil(page, what, holds) {
+  return until(what, async () => {
+    await press(page, 'Refresh');
+    await settled(page);
+    return holds();
+  });
+}
+
 /** Runs a command that the page shows, in a shell. */
 async function runShown(scope) {
   const command = await scope.locator('.command code').last().textContent();
@@ -68,7 +77,7 @@ use('a console that only reads offers the command in place of a change', setting
   await press(page, 'Resume all…');
   await sees(page, 'dialog', '--allow-changes');
   assert.deepEqual(await dialogOf(page).locator('.buttons button').allTextContents(), ['Close']);
-  assert.match(await dialogOf(page).textContent(), /funk state retry --state failed --kind order --job fulfil --error 'the carrier has responded with 503 for'/);
+  assert.match(await dialogOf(page).textContent(), /funk state retry --state failed --kind order --job fulfil --error 'Error: the carrier has responded with 503 for'/);
   assert.equal(await callApi(settings.reader, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=cancel-job&job=fulfil`), 403);
   await page.keyboard.press('Escape');
   assert.equal((await runShown(page.locator('main'))).trim().split('\n').length, 50);
@@ -86,7 +95,7 @@ use('the keyboard finds an order that waits, and the page says until when', sett
     return link.evaluate((element) => element.matches(':focus'));
   });
   await page.keyboard.press('Enter');
-  await sees(page, '.timeline li', /Signal payment is awaited; times out in 24 h \d{4}-\d\d-\d\d [\d:]{8} GMT\+9/);
+  await sees(page, '.timeline li', /Signal payment has not arrived yet; the wait times out in 24 h \(\d{4}-\d\d-\d\d [\d:]{8} GMT\+9\)/);
 }, { timezoneId: 'Asia/Tokyo' });
 
 use('a cancellation asks first, and affects one job', settings.writer, async (page) => {
@@ -139,25 +148,49 @@ use('fifty jobs that have failed at the carrier are found, understood and resume
   assert.equal(await page.locator('#results a.key').count(), 50);
 });
 
+use('a paused limit is a problem, and leads to the jobs that queue for it', settings.writer, async (page) => {
+  const limits = page.locator('#limits');
+  const change = async (label) => {
+    await press(limits, `${label}…`);
+    if (label === 'Change') await dialogOf(page).getByLabel('Rate').fill('90/1m');
+    await press(dialogOf(page), label);
+  };
+  await follow(page, 'Load');
+  await change('Change');
+  await sees(page, '#limits', /Set by an operator.*10 at once, 5 for each key, 90 in 1 min/);
+  await change('Pause');
+  await sees(page, '#limits', 'Paused');
+  await shop('POST', 'payment', UNPAID[0]);
+  await follow(page, 'Overview');
+  await follow(page, 'The limit payments is paused');
+  await refreshUntil(page, 'the queue', async () => (await limits.locator('td a').count()) > 0);
+  await follow(limits, '1');
+  await refreshUntil(page, 'the queued job', async () => /1 job fulfil of order Waiting for the limit payments/.test(await page.locator('#groups').textContent()));
+  await follow(page, UNPAID[0]);
+  await sees(page, '.timeline li:last-child', 'Step charge waits for the limit payments with the key acme');
+  await follow(page.locator('.timeline'), 'payments');
+  await change('Resume');
+  await until('the shipment', async () => (await shop('GET', 'order', UNPAID[0])).status === 'shipped');
+});
+
 use('markup in every field stays text, and long text fits a narrow window', settings.writer, async (page) => {
   await shop('POST', 'note', ODD_KEY, MARKUP);
   const showsAsText = async (view, parameters, texts) => {
     await page.visit(view, parameters);
-    await until(`all texts in the view "${view}"`, async () => {
-      await press(page, 'Refresh');
-      await settled(page);
+    await refreshUntil(page, `all texts in the view "${view}"`, async () => {
       const shown = await page.locator('main').textContent();
       return texts.every((text) => [MARKUP, JSON.stringify(MARKUP).slice(1, -1)].some((markup) => shown.includes(text + markup)));
     });
     assert.equal(await page.locator('img, b, body script').count(), 0);
-    assert.doesNotMatch(await page.locator('main').textContent(), /\u202e/);
+    assert.doesNotMatch(await page.locator('main').textContent(), /\u202e|\/\.funk|funk\.bytes/);
     assert.ok(await page.locator('html').evaluate((root) => root.scrollWidth <= root.clientWidth), `the view "${view}" is too wide`);
   };
   await showsAsText('', {}, ['step error ']);
   await showsAsText('jobs', {}, ['-', 'step error ']);
   await showsAsText('messages', {}, ['-', 'inbox error ']);
   await showsAsText('timers', {}, ['-', 'timer:', 'timer error ']);
-  await showsAsText('load', {}, []);
+  await showsAsText('load', {}, ['-']);
+  assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status']);
   await showsAsText('entities', { prefix: '-<' }, ['-', '"body":"']);
   await showsAsText('entities', { kind: 'note', index: 'words' }, ['-', 'term ']);
   await showsAsText('entity', { kind: 'note', key: ODD_KEY }, [

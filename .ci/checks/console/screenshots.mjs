@@ -11,6 +11,7 @@ const VIEWS = {
   overview: [''],
   jobs: ['jobs'],
   failed: ['entity', { kind: 'order', key: 'A-1007' }],
+  queued: ['entity', { kind: 'order', key: 'A-3001' }],
   waiting: ['entity', { kind: 'order', key: 'A-2001' }],
   note: ['entity', { kind: 'note', key: 'memo' }],
   entities: ['entities'],
@@ -37,6 +38,13 @@ async function takeForManual(browser) {
 
 async function takeAll(browser) {
   await shop('POST', 'note', 'memo', '-1');
+  const operator = await open(browser, settings.writer);
+  await show(operator, VIEWS.load);
+  await operator.getByRole('button', { name: 'Pause…' }).click();
+  await operator.getByRole('button', { name: 'Pause', exact: true }).click();
+  await operator.getByText('Paused').waitFor();
+  await operator.close();
+  await placeOrders(orderKeys(3001, 7), { arePaid: true });
   for (const [look, options] of Object.entries(LOOKS)) {
     const page = await open(browser, settings.writer, options);
     await page.getByRole('link', { name: 'Timers fail' }).waitFor();

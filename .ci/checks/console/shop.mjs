@@ -2,12 +2,13 @@
 import { appendFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { text } from 'node:stream/consumers';
-import { FunkError, Kind, attach, message } from 'funk-cluster';
+import { FunkError, Kind, Limit, attach, message } from 'funk-cluster';
 
 const FOLDER = process.env.SHARED;
 const DAY = 86_400;
 
 const [orders, customers, invoices, notes] = ['order', 'customer', 'invoice', 'note'].map((name) => new Kind(name));
+const payments = new Limit('payments', { concurrency: 10, perKey: 5, rate: [6000, 60] });
 const Placed = message('Placed');
 const [Blocking, Refused] = [message('Blocking'), message('Refused')];
 
@@ -31,7 +32,7 @@ orders.job('fulfil', async (job) => {
   await job.step('charge', async (id) => {
     await setStatus(job, 'paid');
     return charge(job, id);
-  });
+  }, { limit: payments.key('acme') });
   await job.step('ship', () => ship(job), { attempts: 3, backoff: 0.02 });
   await setStatus(job, 'shipped');
 });

@@ -30,7 +30,7 @@ pub(super) struct Options {
     json: bool,
 }
 
-fn rate(text: &str) -> Result<Rate, String> {
+pub(super) fn rate(text: &str) -> Result<Rate, String> {
     let usage = || "write a count and a period, such as 100/1m or 5/s".to_owned();
     let (count, period) = text.split_once('/').ok_or_else(usage)?;
     let period = duration(period).or_else(|_| duration(&format!("1{period}")));

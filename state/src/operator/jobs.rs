@@ -1,5 +1,7 @@
 //! Where jobs are, and their repair: `funk state jobs`, `retry` and `cancel`.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use funk::ShardId;
 use serde::Serialize;
@@ -47,7 +49,7 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
-    pub(super) fn new(report: JobReport) -> Self {
+    fn new(report: JobReport) -> Self {
         let wait = |takes_signal| {
             let wait = report.wait.clone();
             wait.filter(|wait| wait.takes_signal == takes_signal)
@@ -192,18 +194,29 @@ impl EntityClient {
         let mut jobs = Vec::new();
         for mut range in prefixes.map(prefixed) {
             while !range.is_empty() {
-                let response = self.call_inspector(&address, Inspect::Jobs(range)).await?;
-                let (mut reports, tickets): (Vec<JobReport>, _);
-                ((reports, range), tickets) = postcard::take_from_bytes(&response)
-                    .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
-                // An owner of an earlier release sends none.
-                let tickets: Vec<_> = postcard::from_bytes(tickets).unwrap_or_default();
-                for (report, own) in reports.iter_mut().zip(tickets) {
-                    report.tickets = own;
-                }
-                jobs.extend(reports.into_iter().map(JobStatus::new));
+                let page;
+                (page, range) = self.first_jobs(&address, range).await?;
+                jobs.extend(page);
             }
         }
         Ok(jobs)
+    }
+
+    /// The jobs of the first records in a range, and the rest of the range.
+    pub(super) async fn first_jobs(
+        &self,
+        address: &Address,
+        range: Range<Bytes>,
+    ) -> Result<(Vec<JobStatus>, Range<Bytes>), Error> {
+        let response = self.call_inspector(address, Inspect::Jobs(range)).await?;
+        let ((mut reports, rest), tickets): ((Vec<JobReport>, _), _) =
+            postcard::take_from_bytes(&response)
+                .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
+        // An owner of an earlier release sends none.
+        let tickets: Vec<_> = postcard::from_bytes(tickets).unwrap_or_default();
+        for (report, own) in reports.iter_mut().zip(tickets) {
+            report.tickets = own;
+        }
+        Ok((reports.into_iter().map(JobStatus::new).collect(), rest))
     }
 }

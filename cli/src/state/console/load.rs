@@ -1,4 +1,4 @@
-//! What is busy or behind: the busiest keys, and the readers of the feed.
+//! What is busy or behind: the busiest keys, the limits for steps, and the readers of the feed.
 
 use std::sync::Arc;
 
@@ -19,6 +19,11 @@ pub(super) async fn top(State(session): State<Arc<Session>>) -> Reply {
     let map = session.client_for(address).await?.shard_map(address).await;
     let map = map.map_err(Rejection::unavailable)?;
     Ok(respond(&entities.top(&map, KEYS_PER_MEASURE).await?))
+}
+
+pub(super) async fn limits(State(session): State<Arc<Session>>) -> Reply {
+    let (entities, _) = session.connect().await?;
+    Ok(respond(&entities.step_limits().await?))
 }
 
 pub(super) async fn feed(State(session): State<Arc<Session>>) -> Reply {

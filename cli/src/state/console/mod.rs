@@ -118,11 +118,14 @@ fn routes(session: Arc<Session>) -> Router {
         .route("/api/entity/rejected", get(entity::rejected))
         .route("/api/entity/history", get(entity::history))
         .route("/api/top", get(load::top))
+        .route("/api/limits", get(load::limits))
         .route("/api/feed", get(load::feed))
         .route_layer(from_fn(limit_time));
     reads
         .route("/api/cluster", get(cluster::describe))
         .route("/api/repair", post(repairs::repair))
+        .route("/api/limits/set", post(repairs::set_limit))
+        .route("/api/limits/unset", post(repairs::unset_limit))
         .route("/api/plan", post(repairs::plan))
         .route("/api/plan/continue", post(repairs::continue_plan))
         .route_layer(from_fn_with_state(

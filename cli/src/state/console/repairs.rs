@@ -1,4 +1,4 @@
-//! The changes that the page can make: to one entity, and to all jobs that match a filter.
+//! The changes that the page can make: to one entity, to a limit, and to all jobs that match a filter.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -8,9 +8,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use bytes::Bytes;
-use funk_state::EntityClient;
+use funk_state::{EntityClient, LimitNumbers};
 use futures_util::TryStreamExt;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -18,6 +17,7 @@ use super::http::{Parameters, Rejection, Reply, respond};
 use super::session::Session;
 use crate::state::job_repairs::{ABORT_REASON, Repair};
 use crate::state::jobs::{Filter, Job};
+use crate::state::limits;
 use crate::state::shards::Shards;
 
 /// The page shows what so many of a plan's jobs are.
@@ -87,13 +87,38 @@ async fn end_failure(
     })
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
-    serde_json::from_slice(body).map_err(Rejection::invalid)
+/// Takes the numbers under the names of the flags of `funk state limits --set`.
+pub(super) async fn set_limit(
+    State(session): State<Arc<Session>>,
+    parameters: Parameters,
+) -> Reply {
+    let number = |name| parameters.optional(name).map(|_| parameters.parsed(name));
+    let mut numbers = LimitNumbers::default();
+    numbers.concurrency = number("concurrency").transpose()?;
+    numbers.per_key = number("per-key").transpose()?;
+    let given_rate = parameters.optional("rate").map(limits::rate).transpose();
+    numbers.rate = given_rate.map_err(Rejection::invalid)?;
+    if numbers == LimitNumbers::default() {
+        return Err(Rejection::invalid("give at least one number"));
+    }
+    let ((entities, _), name) = (session.connect().await?, parameters.required("name")?);
+    entities.override_limit(name, numbers).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+pub(super) async fn unset_limit(
+    State(session): State<Arc<Session>>,
+    parameters: Parameters,
+) -> Reply {
+    let (entities, _) = session.connect().await?;
+    entities.reset_limit(parameters.required("name")?).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// Lists the jobs for a repair and a filter, as a dry run does, and keeps them in place of any earlier plan.
 pub(super) async fn plan(State(session): State<Arc<Session>>, body: Bytes) -> Reply {
-    let (repair, filter): (Repair, Filter) = parse(&body)?;
+    let (repair, filter): (Repair, Filter) =
+        serde_json::from_slice(&body).map_err(Rejection::invalid)?;
     let checked = repair.check(filter.state());
     checked.map_err(|failure| Rejection::invalid(failure.message))?;
     let (entities, count) = session.connect().await?;

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::lists::{self, Inbox};
 use super::page::{Page, cursor_at, invalid_cursor, key_at, scan};
+use super::reader::{Reader, item_of};
 use super::value::Shown;
 use crate::api::client::EntityClient;
 use crate::engine::rows::Row;
@@ -16,14 +17,14 @@ use crate::format::feed::changes::own_collections;
 use crate::format::head::{self, StoredMessage};
 use crate::format::index::LISTING;
 use crate::format::key_type::KeyType;
-use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed};
+use crate::format::keys::{last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey, State};
 use crate::format::rejected::{MAP, type_of};
 use crate::format::steps::{SHARED_MAP, failure_row, result_row};
 use crate::operator::export::Exported;
 use crate::operator::job_notes::{FailedJob, UnreadSignals};
 use crate::operator::jobs::JobStatus;
-use crate::operator::parts::{self, Address, line};
+use crate::operator::parts::{self, line};
 use crate::operator::repeats::ExportedRepeat;
 use crate::types::error::Error;
 
@@ -87,40 +88,10 @@ struct Outcome {
     value: Shown,
 }
 
-/// An entity's record, and the way to its rows.
-pub(super) struct Reader<'a> {
-    client: &'a EntityClient,
-    address: Address,
-    entity: RecordKey,
-}
-
-impl<'a> Reader<'a> {
-    pub(super) fn new(client: &'a EntityClient, kind: &str, key: &Bytes) -> Result<Self, Error> {
-        Ok(Self {
-            client,
-            address: Address::Key(key.clone()),
-            entity: RecordKey::checked(kind, key)?,
-        })
-    }
-
-    /// A page of the rows whose items begin with `prefix`. A map that does not exist has none.
-    pub(super) async fn rows(
-        &self,
-        map: Option<&head::Collection>,
-        prefix: &str,
-        cursor: &str,
-    ) -> Result<Page<Row>, Error> {
-        let Some(map) = map else {
-            return Ok(Page::new(Vec::new(), None));
-        };
-        let range = prefixed(Owner::of(&self.entity).row(map.id, prefix.as_bytes()));
-        scan(self.client, &self.address, range, cursor).await
-    }
-
+impl Reader<'_> {
     async fn inbox(&self) -> Result<Option<(RecordKey, Content)>, Error> {
         let key = self.entity.part(KeyType::Inbox, b"");
-        let page = scan(self.client, &self.address, prefixed(key.0.clone()), "").await?;
-        let record = page.items.first().map(|(_, value)| Record::decode(value));
+        let record = self.stored(&key).await?.map(|value| Record::decode(&value));
         Ok(record.and_then(Result::ok).map(|own| (key, own.content)))
     }
 
@@ -169,10 +140,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(super) fn item_of(row: &[u8]) -> &[u8] {
-    row.get(ROW_PREFIX_BYTES..).unwrap_or_default()
-}
-
 /// A lesser key, such that hardly any key is between the two.
 fn shortly_before(key: &[u8]) -> Vec<u8> {
     match key.split_last() {
@@ -190,7 +157,7 @@ pub async fn summary(
     shards: u32,
 ) -> Result<Summary, Error> {
     let reader = Reader::new(client, kind, key)?;
-    let (content, entity) = (client.content(kind, key).await?, &reader.entity);
+    let (content, entity) = (reader.content().await?, &reader.entity);
     let head = content.head();
     let jobs = async {
         match head.jobs.is_empty() {
@@ -245,16 +212,10 @@ pub struct Item {
 }
 
 /// A map or a log of the program, but none of funk's own.
-async fn own_collection(
-    client: &EntityClient,
-    kind: &str,
-    key: &Bytes,
-    (name, is_log): (&str, bool),
-) -> Result<Option<head::Collection>, Error> {
-    let content = client.content(kind, key).await?;
+fn own_collection(content: &Content, name: &str, is_log: bool) -> Option<head::Collection> {
     let mut own = own_collections(content.head());
     let found = own.find(|(named, _)| named.name == name && named.is_log == is_log);
-    Ok(found.map(|(_, collection)| collection))
+    found.map(|(_, collection)| collection)
 }
 
 /// The rows of a map, in the order of their keys.
@@ -265,8 +226,8 @@ pub async fn items(
     map: &str,
     cursor: &str,
 ) -> Result<Page<Item>, Error> {
-    let map = own_collection(client, kind, key, (map, false)).await?;
     let reader = Reader::new(client, kind, key)?;
+    let map = own_collection(&reader.content().await?, map, false);
     let page = reader.rows(map.as_ref(), "", cursor).await?;
     Ok(page.limited(ROWS_PER_PAGE).filter_map(|(row, value)| {
         Some(Item {
@@ -285,14 +246,14 @@ pub async fn entries(
     log: &str,
     cursor: &str,
 ) -> Result<Page<Item>, Error> {
-    let Some(log) = own_collection(client, kind, key, (log, true)).await? else {
+    let reader = Reader::new(client, kind, key)?;
+    let Some(log) = own_collection(&reader.content().await?, log, true) else {
         return Ok(Page::new(Vec::new(), None));
     };
     let next = number_at(cursor)?.map_or(log.next, |end| end.min(log.next));
     let first = log.first.max(next.saturating_sub(ROWS_PER_PAGE as u64));
-    let entity = RecordKey::checked(kind, key)?;
-    let range = parts::entries(&entity, head::Collection { first, next, ..log });
-    let rows = client.pages(Address::Key(key.clone()), range);
+    let range = parts::entries(&reader.entity, head::Collection { first, next, ..log });
+    let rows = client.pages(reader.address, range);
     let rows = rows.boxed().try_concat().await?;
     let entries = rows.iter().rev().map(|(row, value)| Item {
         key: None,
@@ -311,7 +272,7 @@ fn number_at(cursor: &str) -> Result<Option<u64>, Error> {
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Message {
-    /// The name of its type. One from behind the proxy has none.
+    /// The name of its type. All from behind the proxy have the same.
     pub name: String,
     pub delayed_until_ms: Option<u64>,
     pub value: Shown,

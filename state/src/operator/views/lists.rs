@@ -23,7 +23,7 @@ use crate::operator::jobs::JobStatus;
 use crate::operator::parts::{Address, line};
 use crate::types::error::Error;
 use crate::types::position::Position;
-use crate::wire::{Call, FailingTimers, Inspect, JobReport, is_unknown_call};
+use crate::wire::{Call, FailingTimers, Inspect, is_unknown_call};
 
 fn all_of(key_type: KeyType) -> Range<Bytes> {
     prefixed(vec![key_type as u8].into())
@@ -93,11 +93,9 @@ pub async fn jobs(
         true => KeyType::Waiting,
         false => KeyType::Job,
     };
-    let call = Inspect::Jobs(rest_of(all_of(key_type), cursor)?);
-    let (reports, rest): (Vec<JobReport>, Range<Bytes>) =
-        client.inspect(&Address::Shard(shard), call).await?;
-    let jobs = reports.into_iter().map(JobStatus::new);
-    Ok(Page::before(jobs.collect(), &rest))
+    let range = rest_of(all_of(key_type), cursor)?;
+    let (jobs, rest) = client.first_jobs(&Address::Shard(shard), range).await?;
+    Ok(Page::before(jobs, &rest))
 }
 
 async fn notes<N: DeserializeOwned, T>(

@@ -6,6 +6,7 @@ mod entity;
 mod history;
 mod lists;
 mod page;
+mod reader;
 mod timeline;
 mod value;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::entity::{Reader, item_of};
+use super::reader::{Reader, item_of};
 use super::value::Shown;
 use crate::api::client::EntityClient;
 use crate::engine::rows::Row;
@@ -147,7 +147,7 @@ pub async fn timeline(
     job: &str,
 ) -> Result<Timeline, Error> {
     let reader = Reader::new(client, kind, key)?;
-    let content = client.content(kind, key).await?;
+    let content = reader.content().await?;
     let (head, mut timeline) = (content.head(), Timeline::default());
     let map = (head.maps.get(&map_of(job))).or(head.maps.get(&kept_map_of(job)));
     let (mut rows, mut cursor) = (BTreeMap::new(), Some(String::new()));

@@ -349,7 +349,10 @@ impl Indexes {
                 break;
             };
             rest.start = id.starting_with(b"").end;
-            found.entry(id).or_default();
+            // The empty kind has the lists of jobs and of tickets.
+            if !id.kind.is_empty() {
+                found.entry(id).or_default();
+            }
         }
         let mut statuses = Vec::new();
         for (id, declared) in found {

@@ -25,6 +25,13 @@ export function duration(ms) {
   return unit === 'day' ? count(amount, 'day') : `${amount} ${unit}`;
 }
 
+/** In the largest unit that needs no rounding. */
+export function exactDuration(ms) {
+  const [unit, length] = [...UNITS, ['s', 1]].find(([, length]) => ms % (1000 * length) === 0) ?? ['ms', 0.001];
+  const amount = Math.round(ms / 1000 / length);
+  return unit === 'day' ? count(amount, 'day') : `${amount} ${unit}`;
+}
+
 export const isNever = (ms) => ms > MAX_TIME_MS;
 
 /** In the zone of the browser, which it names. */
@@ -36,9 +43,12 @@ export function time(ms) {
 
 export function relative(ms) {
   const ahead = ms - Date.now();
-  if (Math.abs(ahead) < 1000) return 'now';
+  if (ahead <= 0 && ahead > -1000) return 'just now';
   return ahead > 0 ? `in ${duration(ahead)}` : `${duration(ahead)} ago`;
 }
+
+/** An error without the request by which the proxy has called the program. */
+export const inProgramTerms = (error) => error.replace(/POST \/\S* failed with 500 Internal Server Error: /g, '').replace(/POST \/\S*( for its terms)? failed with/g, 'the program has responded with');
 
 /** Escapes the characters that are invisible or reorder text, so that different strings look different. */
 export const visible = (text) => text.replace(/(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);

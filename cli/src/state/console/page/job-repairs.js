@@ -28,7 +28,7 @@ const CANCEL = {
   effect: 'A cancelled job ends at once, and its steps are deleted. No handler runs, so what its steps have done is not undone.',
 };
 const COMPENSATE = {
-  label: 'Compensate', done: 'Cancelled', action: 'compensate-job', repair: 'compensate', isDestructive: true,
+  label: 'Compensate and cancel', done: 'Cancelled', action: 'compensate-job', repair: 'compensate', isDestructive: true,
   effect: "This cancels the job, and runs the program's handler of failed jobs, which can undo its steps. Without such a handler the job just ends.",
 };
 const REPAIRS = { failed: [RESUME, DISCARD], failing: [RETRY, COMPENSATE, CANCEL], compensating: [RETRY, CANCEL], unread: [] };
@@ -36,7 +36,8 @@ const REPAIRS = { failed: [RESUME, DISCARD], failing: [RETRY, COMPENSATE, CANCEL
 const repairsFor = (state) => REPAIRS[state] ?? [COMPENSATE, CANCEL];
 const subcommand = ({ repair }) => (repair === 'retry' ? 'retry' : 'cancel');
 
-export function jobButtons(job) {
+/** A row of a list has no room for all of them. */
+export function jobButtons(job, { isBrief } = {}) {
   const buttonFor = (how) => changeButton(how.label, {
     ...how,
     title: `${how.label} the job ${oneLine(job.job)} of ${oneLine(job.kind)} ${shorten(keyText(job), 80)}?`,
@@ -44,7 +45,7 @@ export function jobButtons(job) {
     command: () => entityCommand(subcommand(how), job, { job: job.job, compensate: how === COMPENSATE }),
     request: () => ['api/repair', { ...entityOf(job), action: how.action, job: job.job, failed_ms: job.failed_ms }],
   });
-  return h('div.buttons', repairsFor(job.state).map(buttonFor));
+  return h('div.buttons', repairsFor(job.state).filter((how) => !isBrief || how !== COMPENSATE).map(buttonFor));
 }
 
 function preview(plan) {

@@ -4,7 +4,7 @@ import { takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { sentence, time } from './format.js';
 import { currentRoute, href, submitsTo } from './routes.js';
-import { readCluster, refreshAll, startRefreshing, track, usedSources } from './sources.js';
+import { isRefreshing, readCluster, refreshAll, startRefreshing, track, usedSources } from './sources.js';
 import { entities } from './views/entities.js';
 import { entity } from './views/entity.js';
 import { jobs } from './views/jobs.js';
@@ -69,7 +69,7 @@ function viewOf({ view, parameters }) {
 function drawView(route) {
   const { title, heading = title, content } = viewOf(route);
   const readAt = Math.min(...usedSources().map((source) => source.readAt ?? Infinity));
-  const freshness = h('p.freshness', Number.isFinite(readAt) && h('span', 'Read ', when(readAt)), button('Refresh', refreshAll));
+  const freshness = h('p.freshness', Number.isFinite(readAt) && h('span', 'Read ', when(readAt)), button('Refresh', refreshAll, isRefreshing() ? 'loading' : ''));
   const children = [h('div.title', h('h1', heading), freshness), h('div', content)];
   document.title = `${title} · funk ${known.cluster.name}`;
   if (drawnHash === location.hash) return patch(main, children);

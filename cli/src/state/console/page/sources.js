@@ -2,11 +2,14 @@
 
 import { get, withQuery } from './api.js';
 
+const CLUSTER = 'api/cluster';
 const MIN_INTERVAL_MS = 3000;
 /** A source rests so many times as long as its last read took, which keeps an open page below 1 % of a core on the nodes. */
 const REST_FACTOR = 20;
 /** The same for a read of all shards, which keeps the nodes busy for most of its time. */
 const SWEEP_REST_FACTOR = 400;
+/** In `funk dev`, seeing a change soon matters more. */
+const DEV_REST_FACTOR = 5;
 /** Data counts as old when its refresh is so late. */
 const OVERDUE_MS = 10_000;
 
@@ -59,7 +62,8 @@ class Source {
     if (!this.data) this.dueAt = Infinity;
     const { data, error } = await this.#readPages(earlier, isCurrent).then((data) => ({ data }), (error) => ({ error }));
     if (!isCurrent()) return;
-    const rest = Math.max(MIN_INTERVAL_MS, (Date.now() - begun) * (this.isSweep ? SWEEP_REST_FACTOR : REST_FACTOR));
+    const factor = sources.get(CLUSTER)?.data?.is_dev ? DEV_REST_FACTOR : this.isSweep ? SWEEP_REST_FACTOR : REST_FACTOR;
+    const rest = Math.max(MIN_INTERVAL_MS, (Date.now() - begun) * factor);
     if (data) this.data = data;
     if (data && !earlier) this.readAt = begun;
     // A refresh would drop the further pages that the reader has asked for.
@@ -92,7 +96,7 @@ export function read(path, parameters = {}, options = {}) {
 }
 
 /** The nodes and their problems, and the mode of this console. */
-export const readCluster = () => read('api/cluster', {}, { intervalMs: MIN_INTERVAL_MS });
+export const readCluster = () => read(CLUSTER, {}, { intervalMs: MIN_INTERVAL_MS });
 
 /** Calls `draw`, and forgets the sources that it has not read. */
 export function track(draw) {
@@ -104,8 +108,16 @@ export function track(draw) {
 /** The sources of the present view. */
 export const usedSources = () => [...used].map((url) => sources.get(url));
 
-export function refreshAll() {
-  for (const source of sources.values()) source.load();
+let refreshes = 0;
+
+/** Whether a call of `refreshAll` is still reading. */
+export const isRefreshing = () => refreshes > 0;
+
+export async function refreshAll() {
+  refreshes++;
+  onChange();
+  await Promise.all([...sources.values()].map((source) => source.load()));
+  refreshes--;
   onChange();
 }
 

@@ -1,7 +1,7 @@
 // The parts that several views share.
 
 import { h } from './dom.js';
-import { isNever, keyText, number, oneLine, parseExactly, relative, sentence, shorten, size, time, visible } from './format.js';
+import { inProgramTerms, isNever, keyText, number, oneLine, parseExactly, relative, sentence, shorten, size, time, visible } from './format.js';
 import { entityHref } from './routes.js';
 
 const MAX_KEY_LENGTH = 80;
@@ -17,11 +17,11 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 
 export const button = (text, onclick, tone = '') => h(`button.${tone}`, { type: 'button', onclick }, text);
 
-export const errorText = (text) => h('pre.error', { tabindex: text.length > 400 && 0 }, visible(text));
+export const errorText = (text) => h('pre.error', { tabindex: text.length > 400 && 0 }, visible(inProgramTerms(text)));
 
 export const entityLink = (entity, further) => h('a.key', { href: entityHref(entity, further) }, shorten(keyText(entity), MAX_KEY_LENGTH));
 
-export const when = (ms) => (isNever(ms) ? 'never' : h('span', `${relative(ms)} `, h('time', time(ms))));
+export const when = (ms) => (isNever(ms) ? 'never' : h('span', `${relative(ms)} `, h('time', `(${time(ms)})`)));
 
 export const field = (label, control) => h('label', h('span', label), control);
 

@@ -4,7 +4,7 @@ import { entityOf } from '../api.js';
 import { entityCommand } from '../commands.js';
 import { changeButton } from '../dialog.js';
 import { h } from '../dom.js';
-import { count, duration, itemText, keyText, oneLine, shorten, termText } from '../format.js';
+import { count, exactDuration, itemText, keyText, oneLine, parseExactly, shorten, termText } from '../format.js';
 import { place, stateBadge } from '../job-groups.js';
 import { href } from '../routes.js';
 import { read } from '../sources.js';
@@ -50,7 +50,7 @@ function collection({ name: label, is_log: isLog, len }, at, parameters) {
 }
 
 function timers({ timers: all }) {
-  const rule = (repeat) => (repeat.cron ? `${repeat.cron} in ${repeat.zone}` : `every ${repeat.every % 1000 ? `${repeat.every} ms` : duration(repeat.every)}`);
+  const rule = (repeat) => (repeat.cron ? `${repeat.cron} in ${repeat.zone}` : `every ${exactDuration(repeat.every)}`);
   const failure = (timer) => timer.failures > 0 && [h('p', badge('warn', `Has failed ${count(timer.failures, 'time')}`)), errorText(timer.last_error ?? 'The error is unknown until its next attempt.')];
   const row = (timer) => [name(timer.name), h('div', when(timer.due_ms), failure(timer)), timer.repeat ? rule(timer.repeat) : 'no'];
   return all.length > 0 && section('timers', 'Timers', table(['Timer', 'Due', 'Repeats'], all.map(row)));
@@ -62,7 +62,13 @@ function indexes({ kind, indexes: all }) {
   return all.length > 0 && section('indexes', 'Indexes', table(['Index', 'Terms'], all.map(row)));
 }
 
-const message = (item) => h('div', item.name && name(item.name), value(item.value, true));
+/** The proxy stores all messages under one name. The SDKs wrap the data together with the name of its type. */
+function message({ name: stored, value: body }) {
+  if (stored !== 'funk.bytes') return h('div', name(stored), value(body, true));
+  const { type, version, data, ...others } = (body.text && parseExactly(body.text)) ?? {};
+  if (typeof type !== 'string' || version === undefined || Object.keys(others).length) return value(body, true);
+  return h('div', name(type), value({ ...body, text: JSON.stringify(data ?? null), version: Number(JSON.stringify(version)) }, true));
+}
 
 function waitingMessages({ inbox }, parameters) {
   const row = (item) => [item.delayed_until_ms ? when(item.delayed_until_ms) : 'now', message(item)];

@@ -11,7 +11,7 @@ import { commandLine, loaded, name, note, readMore, section, table, when } from 
 export const readHistory = (entity) => read('api/entity/history', entity, { isSweep: true, wanted: 50, maxRequests: 16 });
 
 function row({ timeMs, subject, lines, isFirst }) {
-  const remark = isFirst && h('small', 'No earlier value is known.');
+  const remark = isFirst && h('small', 'the first known value');
   return [when(timeMs), h('code', oneLine(subject)), h('div.difference', lines.map(([tag, text]) => h(tag, visible(text))), remark)];
 }
 

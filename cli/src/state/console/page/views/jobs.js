@@ -40,13 +40,14 @@ function filters(filter) {
       field('Kind', input('kind', filter.kind)),
       field('Job', input('job', filter.job)),
       field('Error contains', input('error', filter.error)),
+      field('Limit', input('limit', filter.limit)),
       h('button', 'Filter'),
     ),
   ];
 }
 
 function jobTable(jobs) {
-  const row = (job) => ({ key: keyText(job), cells: [entityLink(job, { job: job.job }), h('span', timing(job)), jobButtons(job)] });
+  const row = (job) => ({ key: keyText(job), cells: [entityLink(job, { job: job.job }), h('span', timing(job)), jobButtons(job, { isBrief: true })] });
   return table(['Key', 'When', ''], jobs.map(row));
 }
 
@@ -59,8 +60,11 @@ function rowsOf({ id, jobs }, parameters) {
   return [jobTable(sorted.slice(first, first + length)), h('p.pages', page > 0 && link(page - 1, 'Previous page'), further)];
 }
 
-function groupCard(group, { groups, parameters, partialStates }) {
-  const { id, jobs, filter } = group;
+function groupCard(group, { groups, given, parameters, partialStates }) {
+  const { id, jobs } = group;
+  // The group has only the jobs that match the reader's filter, and so must its repair.
+  const filter = { ...group.filter, limit: given.limit ?? group.filter.limit };
+  if (given.error && !filter.error?.includes(given.error)) filter.error = given.error;
   // A filter cannot tell all groups apart, such as jobs that wait for different signals.
   const isExact = jobs.length > 1 && !groups.some((other) => other !== group && other.jobs.some((job) => matches(job, filter)));
   const head = h('div.head', groupSummary(group, partialStates.includes(filter.state)), isExact && bulkButtons(filter, 'all'));
@@ -69,7 +73,7 @@ function groupCard(group, { groups, parameters, partialStates }) {
 
 export function jobs(parameters) {
   const state = Object.hasOwn(STATES, parameters.state) ? parameters.state : undefined;
-  const filter = { state, kind: parameters.kind, job: parameters.job, error: parameters.error };
+  const filter = { state, kind: parameters.kind, job: parameters.job, error: parameters.error, limit: parameters.limit };
   const lists = Object.entries(LISTS).filter(([, [states]]) => !state || states.includes(state));
   const sources = lists.map(([list, [states, noun]]) => ({ source: readJobs(list, filter.job), states, noun }));
   const current = sources.filter(({ source }) => source.data && !source.isOld);
@@ -81,7 +85,7 @@ export function jobs(parameters) {
   const content = [
     filters(filter),
     h('div.head', state && note(STATES[state][2]), state && groups.length > 1 && bulkButtons(filter, 'all that match')),
-    h('div', { id: 'groups' }, groups.slice(0, SHOWN_GROUPS).map((group) => groupCard(group, { groups, parameters, partialStates }))),
+    h('div', { id: 'groups' }, groups.slice(0, SHOWN_GROUPS).map((group) => groupCard(group, { groups, given: filter, parameters, partialStates }))),
     h('div', groups.length > SHOWN_GROUPS && note(`${count(groups.length - SHOWN_GROUPS, 'smaller group is', 'smaller groups are')} not shown. Narrow the filter.`)),
     h('div', unknown ? loaded(unknown, () => []) : !groups.length && h('p.empty', partial.length ? 'None of the jobs that were read matches.' : 'No job matches.')),
     h('div', partial.map(rest)),

@@ -5,6 +5,7 @@ import { h } from '../dom.js';
 import { duration, number, size, time } from '../format.js';
 import { read } from '../sources.js';
 import { badge, commandLine, entityLink, errorText, loaded, name, note, section, table } from '../widgets.js';
+import { limits } from './limits.js';
 
 const INTERVAL = { intervalMs: 10_000 };
 
@@ -72,4 +73,4 @@ function indexes(cluster) {
   return section('indexes', 'Indexes', loaded(read('api/indexes', {}, INTERVAL), draw), commandLine(stateCommand('indexes')));
 }
 
-export const load = (_, cluster) => ({ title: 'Load', content: [busy(), store(cluster), feed(), indexes(cluster)] });
+export const load = (_, cluster) => ({ title: 'Load', content: [limits(), busy(), store(cluster), feed(), indexes(cluster)] });

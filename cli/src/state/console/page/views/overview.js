@@ -7,6 +7,7 @@ import { groupSummary, groupsOf } from '../job-groups.js';
 import { href } from '../routes.js';
 import { commandLine, loaded, name, note, section, when } from '../widgets.js';
 import { readJobs } from './jobs.js';
+import { isPaused, readLimits } from './limits.js';
 import { readInboxes } from './messages.js';
 import { nodes } from './nodes.js';
 
@@ -68,7 +69,7 @@ function jobCard(source, state, predicates, condition) {
     isSevere: state === 'failed',
     title: `${isPartial ? 'At least ' : ''}${count(jobs.length, 'job')} ${predicates[Number(jobs.length > 1)]}`,
     link: href('jobs', { state }),
-    age: Number.isFinite(since) ? ['the first ', when(since)] : seenFor(condition),
+    age: Number.isFinite(since) ? ['the first ', when(since)] : (seenFor(condition) ?? `up to ${count(Math.max(...jobs.map((job) => job.failures)), 'failure')} so far`),
     details: [
       groups.slice(0, SHOWN_GROUPS).map((group) => groupSummary(group, isPartial)),
       groups.length > SHOWN_GROUPS && note(`And ${count(groups.length - SHOWN_GROUPS, 'further group')}.`),
@@ -81,12 +82,18 @@ function inboxCard(source, condition) {
   if (!blocked.length) return undefined;
   const waiting = blocked.reduce((sum, inbox) => sum + inbox.waiting, 0);
   const title = `${source.data.next ? 'At least ' : ''}${count(blocked.length, 'inbox is', 'inboxes are')} blocked`;
-  const details = h('p', `The first message keeps failing, so the others wait behind it: ${number(waiting)} in all.`);
+  const details = h('p', `The first message keeps failing, and any others wait behind it. ${count(waiting, 'message waits', 'messages wait')} in all.`);
   return card('inboxes', { title, link: href('messages'), age: seenFor(condition), details });
 }
 
+function pausedCard(limit) {
+  const age = limit.oldest_wait_ms !== null && `the oldest has waited for ${duration(limit.oldest_wait_ms)}`;
+  const details = h('p', `An operator has set its concurrency to 0. ${count(limit.waiting, 'step is', 'steps are')} queued.`);
+  return card(`limit ${limit.name}`, { title: `The limit ${limit.name} is paused`, link: href('load'), age, details });
+}
+
 function problems({ problems: conditions }, hasEntities) {
-  const [kept, active] = hasEntities ? [readJobs('kept'), readJobs('active')] : [];
+  const [kept, active, limits] = hasEntities ? [readJobs('kept'), readJobs('active'), readLimits()] : [];
   const reported = conditions['signals-unread'] && readJobs('reported');
   const inboxes = conditions['messages-failing'] && readInboxes();
   const failing = conditions['jobs-failing'];
@@ -103,6 +110,7 @@ function problems({ problems: conditions }, hasEntities) {
   const cards = [
     ...others.filter(([, condition]) => condition.is_severe).map(conditionCard),
     ...listed.filter(([, source, shown]) => shown && !source.isOld).map(([, , shown]) => shown),
+    ...(limits?.data && !limits.isOld ? limits.data.filter(isPaused).map(pausedCard) : []),
     ...others.filter(([, condition]) => !condition.is_severe).map(conditionCard),
   ];
   const sources = [kept, active].filter(Boolean);

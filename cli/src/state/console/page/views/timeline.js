@@ -6,6 +6,7 @@ import { h } from '../dom.js';
 import { count, isNever, time } from '../format.js';
 import { STATES, errorOf, place, stateBadge, withoutPlace } from '../job-groups.js';
 import { jobButtons } from '../job-repairs.js';
+import { href } from '../routes.js';
 import { read } from '../sources.js';
 import { commandLine, errorText, loaded, name, note, value, when } from '../widgets.js';
 
@@ -15,8 +16,8 @@ const MARKS = { good: '✓', bad: '✕', warn: '!', now: '●', calm: '–' };
 
 const tries = (number) => count(number, 'try', 'tries');
 
-function item({ tone, noun, label, status, details, timeMs }) {
-  const head = h('div.head', h('p', `${noun} `, label !== undefined && name(label), ' ', h('span.status', status)), timeMs && h('time', time(timeMs)));
+function item({ tone, noun, label, status, details, timeMs, isOpen }) {
+  const head = h('div.head', h('p', `${noun} `, label !== undefined && name(label), ' ', h('span.status', status)), timeMs && h('time', isOpen && tone !== 'bad' && 'since ', time(timeMs)));
   return h(`li.${tone}`, h('span.mark', { 'aria-hidden': 'true' }, MARKS[tone]), h('div', head, details));
 }
 
@@ -29,15 +30,18 @@ function step(label, entry, job) {
     const hasResult = entry.value.bytes > 0 && entry.value.text !== 'null';
     return { ...base, tone: 'good', status: 'has finished', details: [errorList(entry.errors), hasResult && value(entry.value)] };
   }
+  const limited = job.limits?.find((one) => one.step === label);
   const isCurrent = job.step === label;
   const failed = Math.max(entry.failed_tries, entry.errors.length);
   const details = errorList([...entry.errors, entry.last_error ?? (isCurrent && !entry.errors.length && errorOf(job))]);
   const open = { ...base, details, isOpen: true };
-  if (isCurrent && job.running) return { ...open, tone: 'now', status: failed ? `runs try ${failed + 1}` : 'is running' };
+  const limit = limited && [' the limit ', h('a', { href: href('load') }, limited.limit), limited.key && [' with the key ', name(limited.key)]];
+  if (limited?.is_admitted === false) return { ...open, tone: 'now', status: ['waits for', limit, '; it was queued ', when(limited.since_ms)] };
+  if (limited || (isCurrent && job.running)) return { ...open, tone: 'now', status: [failed ? `runs try ${failed + 1}` : 'is running', limit && [' under', limit]] };
   if (isCurrent && job.state === 'failed') return { ...open, tone: 'bad', status: `has failed for good, after ${tries(Math.max(1, failed))}` };
   if (entry.retry_ms || (isCurrent && job.failures > 0)) {
     const dueMs = entry.retry_ms ?? job.due_ms;
-    const next = dueMs > Date.now() ? ['try ', failed + 1, ' is ', when(dueMs)] : `try ${failed + 1} is due`;
+    const next = dueMs > Date.now() ? [`try ${failed + 1} begins `, when(dueMs)] : `try ${failed + 1} is due`;
     return { ...open, tone: 'warn', status: [failed > 0 && `has failed ${count(failed, 'time')}; `, next] };
   }
   if (failed) return { ...base, details, tone: 'bad', status: `has failed, after ${tries(failed)}` };
@@ -59,15 +63,17 @@ function wait(stored, { value: received, wait: deadline }, job) {
   if (deadline.timed_out) return { ...unknown, tone: 'calm', status: 'has reached its time' };
   const isCurrent = [job.sleep, job.signal].includes(stored) || (job.signal && deadline.sources.length > 0);
   if (!isCurrent) return { ...unknown, tone: 'calm', status: 'has not ended', isOpen: true };
-  const until = isNever(deadline.until_ms) ? 'no deadline' : [job.sleep ? 'ends ' : 'times out ', when(deadline.until_ms)];
-  const awaited = isRace ? ['waits for ', deadline.sources.map((one, at) => [at > 0 && ' or ', source(one)]), '; '] : !job.sleep && 'is awaited; ';
+  const until = isNever(deadline.until_ms) ? 'no deadline' : [job.sleep ? 'ends ' : 'the wait times out ', when(deadline.until_ms)];
+  const awaited = isRace ? ['waits for ', deadline.sources.map((one, at) => [at > 0 && ' or ', source(one)]), '; '] : !job.sleep && 'has not arrived yet; ';
   return { ...base, tone: 'now', status: [awaited, until], isOpen: true };
 }
 
 /** The entries in the order of their last writes, as far as the feed has those. The stored rows have no order. */
 function ordered({ entries }, job, writes) {
   const written = new Map(writes.map(([row, timeMs], age) => [row, { timeMs, age }]).reverse());
-  const described = Object.entries(entries).filter(([, entry]) => entry.is_step || entry.value || entry.wait).map(([label, entry]) => {
+  // A step stores nothing before its limit admits it.
+  const queued = (job.limits ?? []).map((limited) => [limited.step, { is_step: true, rows: [], errors: [], failed_tries: 0, is_compensation: job.failure !== null }]);
+  const described = [...new Map([...queued, ...Object.entries(entries)])].filter(([, entry]) => entry.is_step || entry.value || entry.wait).map(([label, entry]) => {
     const [last] = entry.rows.flatMap((row) => written.get(row) ?? []).sort((a, b) => a.age - b.age);
     return { ...(entry.is_step ? step : wait)(label, entry, job), age: writes.length, ...last, stored: label, isCompensation: entry.is_compensation };
   });
