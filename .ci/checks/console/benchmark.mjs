@@ -11,6 +11,7 @@ const VIEWS = {
   'an order with its job and changes': ['entity', { kind: 'order', key: 'A-1007' }, '.timeline'],
   'all entities': ['entities', {}, '#results table'],
   'a key, in any kind': ['entities', { prefix: 'c777' }, '#results table'],
+  'a rare prefix': ['entities', { kind: 'customer', prefix: 'c7777' }, '#results table'],
   'an index': ['entities', { kind: 'order', index: 'status', term: 'paid' }, '#results table'],
   'messages': ['messages', {}, '.empty, .more'],
   'failing timers': ['timers', {}, '.empty, .more'],

@@ -3,12 +3,13 @@
 mod entities;
 mod history;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::middleware::from_fn;
+use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{get, post};
 use funk::Role;
@@ -24,6 +25,8 @@ use crate::state::console::http::{Rejection, respond};
 pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
     let nodes = fleet.nodes.iter().map(|node| node.listen).collect();
     let console = dev_routes(fleet.launch.dir.cluster.clone(), nodes);
+    // `--console` may be any address of this machine.
+    let is_own: fn(&IpAddr) -> bool = |_| true;
     Router::new()
         .route("/status", get(status))
         .route("/nodes/{name}/{action}", post(act))
@@ -33,7 +36,7 @@ pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
         .route("/job/{action}", post(entities::repair_job))
         .with_state(fleet)
         .merge(console)
-        .layer(from_fn(same_origin))
+        .layer(from_fn_with_state(is_own, same_origin))
 }
 
 async fn status(State(fleet): State<Arc<Fleet>>) -> Response {

@@ -82,14 +82,20 @@ pub(super) async fn authorize(
 }
 
 /// Keeps other web pages out. Browsers name their `Origin` in every POST, and DNS rebinding needs a host name.
-pub(crate) async fn same_origin(request: Request, next: Next) -> Result<Response, Rejection> {
+///
+/// Its state tells the addresses by which the console may be opened.
+pub(crate) async fn same_origin(
+    State(is_own): State<fn(&IpAddr) -> bool>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Rejection> {
     let headers = request.headers();
     let host = headers
         .get(HOST)
         .and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
     let host = request.uri().authority().cloned().or(host).filter(|host| {
         let name = host.host().trim_matches(['[', ']']);
-        name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
+        name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip| is_own(&ip))
     });
     let Some(host) = host else {
         let why = "open the console by its IP address, or as `localhost`";

@@ -49,24 +49,24 @@ async fn status_at(session: &Session, address: SocketAddr) -> Result<NodeStatus,
     (status.await).map_err(|error| session.connection.explain(&error))
 }
 
-/// The status of any node that has joined. Only if the last contact fails are all known addresses tried.
-async fn first_status(session: &Session) -> Result<NodeStatus, String> {
+/// The address and the status of any node that has joined. Only if the last contact fails are all known addresses tried.
+async fn first_status(session: &Session) -> Result<(SocketAddr, NodeStatus), String> {
     let joined = |address| async move {
         match status_at(session, address).await? {
-            status if status.shards > 0 => Ok(status),
+            status if status.shards > 0 => Ok((address, status)),
             status => Err(format!("{} has not joined a cluster yet", status.node)),
         }
     };
     let mut addresses = session.memory().contacts.clone();
     if let Some(last) = addresses.first()
-        && let Ok(status) = joined(*last).await
+        && let Ok(found) = joined(*last).await
     {
-        return Ok(status);
+        return Ok(found);
     }
     let (_, seeds) = session.client().await.map_err(|failure| failure.message)?;
     addresses.extend(seeds);
     let tries = Vec::from_iter(addresses.into_iter().map(|address| joined(address).boxed()));
-    select_ok(tries).await.map(|(status, _)| status)
+    select_ok(tries).await.map(|(found, _)| found)
 }
 
 async fn report(session: &Session, first: &NodeStatus, member: &MemberStatus) -> Report {
@@ -80,7 +80,7 @@ async fn report(session: &Session, first: &NodeStatus, member: &MemberStatus) ->
 }
 
 async fn survey(session: &Session) -> Result<(NodeStatus, Vec<Report>), String> {
-    let first = first_status(session).await?;
+    let (reached_at, first) = first_status(session).await?;
     let mut reports = Vec::new();
     for member in &first.members {
         if member.state != MemberState::Left {
@@ -91,7 +91,12 @@ async fn survey(session: &Session) -> Result<(NodeStatus, Vec<Report>), String> 
     // A node without a leader may be cut off, so the next survey begins with another.
     let mut responding = Vec::from_iter(reports.iter().flat_map(|(_, status)| status));
     responding.sort_by_key(|status| status.leader.is_none());
-    session.memory().contacts = responding.iter().map(|status| status.addr).collect();
+    // Behind a NAT, a node's own address differs from the one that reaches it.
+    let address = |status: &NodeStatus| match status.node == first.node {
+        true => reached_at,
+        false => status.addr,
+    };
+    session.memory().contacts = responding.into_iter().map(address).collect();
     Ok((first, reports))
 }
 

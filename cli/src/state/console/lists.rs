@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use funk_state::internal::views::{self, Page, Shown};
+use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::http::{Parameters, Rejection, Reply, respond};
@@ -28,7 +29,7 @@ pub(super) async fn indexes(State(session): State<Arc<Session>>) -> Reply {
     Ok(respond(&entities.indexes().await?))
 }
 
-/// All keys, or those of a `kind` with a `prefix`. The first page has the key that equals the prefix, so a later one may repeat it.
+/// All keys, or those of a `kind` with a `prefix`.
 pub(super) async fn keys(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
     let (entities, shards) = &session.connect().await?;
     let prefix = parameters.optional("prefix").unwrap_or_default().as_bytes();
@@ -36,14 +37,28 @@ pub(super) async fn keys(State(session): State<Arc<Session>>, parameters: Parame
     let read = |shard, cursor: String| async move {
         views::keys(entities, shard, filter, PREVIEW_BYTES, &cursor).await
     };
-    let mut swept = sweep(*shards, parameters.cursor(), KEYS_PER_REQUEST, read).await?;
-    if parameters.cursor().is_empty() && !prefix.is_empty() {
-        let own = read(funk::key::shard_of(prefix, *shards), String::new()).await?;
-        let first = own.items.into_iter().next();
-        let exact = first.filter(|first| first.entity.key_bytes().as_deref() == Some(prefix));
-        swept.items.extend(exact);
-    }
+    let swept = sweep(*shards, parameters.cursor(), KEYS_PER_REQUEST, read).await?;
     Ok(respond(&swept))
+}
+
+/// The entities with exactly this `key`, in a `kind` or in any. All are in one shard.
+pub(super) async fn key(State(session): State<Arc<Session>>, parameters: Parameters) -> Reply {
+    let (entities, shards) = &session.connect().await?;
+    let key = parameters.required("key")?;
+    let kinds = match parameters.optional("kind") {
+        Some(kind) => [kind.to_owned()].into(),
+        None => views::kinds(entities).await?,
+    };
+    let shard = funk::key::shard_of(key.as_bytes(), *shards);
+    let mut reads = Vec::new();
+    for kind in &kinds {
+        let filter = Some((kind.as_str(), key.as_bytes()));
+        reads.push(views::keys(entities, shard, filter, PREVIEW_BYTES, ""));
+    }
+    let pages = try_join_all(reads).await?;
+    let found = pages.into_iter().flat_map(|page| page.items);
+    let exact = found.filter(|found| found.entity.key.as_deref() == Some(key));
+    Ok(respond(&Page::new(exact.collect(), None)))
 }
 
 /// The entities with a `term` in an `index`, as `funk state find` has them. With `is_prefix`, their terms only begin with it.

@@ -11,6 +11,7 @@ mod repairs;
 mod session;
 mod sweep;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,7 +71,9 @@ impl ConsoleArgs {
                 format!("the console is at {url}"),
                 format!("{mode}. Keep the token secret. Ctrl-C ends the console"),
             ])?;
-            let routes = routes(session.clone()).layer(from_fn(access::same_origin));
+            let is_own: fn(&IpAddr) -> bool = IpAddr::is_loopback;
+            let guard = from_fn_with_state(is_own, access::same_origin);
+            let routes = routes(session.clone()).layer(guard);
             axum::serve(listener, routes).await.map_err(Failure::error)
         };
         let result = tokio::select! {
@@ -106,6 +109,7 @@ fn routes(session: Arc<Session>) -> Router {
         .route("/api/kinds", get(lists::kinds))
         .route("/api/indexes", get(lists::indexes))
         .route("/api/keys", get(lists::keys))
+        .route("/api/key", get(lists::key))
         .route("/api/find", get(lists::find))
         .route("/api/jobs", get(lists::jobs))
         .route("/api/inboxes", get(lists::inboxes))

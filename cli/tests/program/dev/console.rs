@@ -144,6 +144,11 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
         press(page, "#jobs", "Cancel…").await;
         press(page, "dialog[open]", "Cancel the job").await;
         shows(page, "#jobs h3", "Unread signals").await;
+        // Without any node, the page still offers to restart one.
+        dev.act("n1", "kill");
+        shows(page, "#banner", "The cluster is unreachable").await;
+        press(page, "[data-key=n1]", "Restart…").await;
+        press(page, "dialog[open]", "Restart").await;
         shows(page, ".timeline", "Signal payment has arrived").await;
     });
 }
@@ -341,7 +346,9 @@ fn check_guards_of_state_console(project: &Project, dev: &Dev) {
             assert_eq!(send(read, wrong, own).0, 401, "{wrong}");
         }
         assert_eq!(ask(address, read).0, 401);
-        assert_eq!(send(read, token, "host: other.example").0, 421);
+        for foreign in ["host: other.example", "host: 192.0.2.1"] {
+            assert_eq!(send(read, token, foreign).0, 421, "{foreign}");
+        }
         let foreign = "host: localhost\r\norigin: http://other.example";
         assert_eq!(send(read, token, foreign).0, 403);
         // With the flag, it finds that there is no such job.

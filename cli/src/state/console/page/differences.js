@@ -7,7 +7,7 @@ const MAX_LINES = 40;
 const MAX_LINE_LENGTH = 2000;
 
 function leaves(value, path) {
-  const isNested = value !== null && typeof value === 'object' && !JSON.isRawJSON(value) && path.length < MAX_DEPTH;
+  const isNested = value !== null && typeof value === 'object' && !JSON.isRawJSON?.(value) && path.length < MAX_DEPTH;
   const entries = isNested ? Object.entries(value) : [];
   if (!entries.length) return [[path.length ? `${path.join('.')}: ` : '', JSON.stringify(value)]];
   return entries.flatMap(([name, inner]) => leaves(inner, [...path, /^[\w-]+$/.test(name) ? name : JSON.stringify(name)]));

@@ -10,6 +10,7 @@ import { entity } from './views/entity.js';
 import { jobs } from './views/jobs.js';
 import { load } from './views/load.js';
 import { messages } from './views/messages.js';
+import { devNodes } from './views/nodes.js';
 import { overview } from './views/overview.js';
 import { timers } from './views/timers.js';
 import { badge, button, errorText, note, when } from './widgets.js';
@@ -89,11 +90,14 @@ function draw() {
   if (known && problem) known.signature = undefined;
   remember(source, problem);
   drawHeader(route.view, known?.cluster ?? source.data);
-  const isFrozen = problem && (source.isOld || source.data?.error);
+  const areDevNodesDown = source.data?.is_dev && source.data.error && !source.error;
+  const isFrozen = problem && !areDevNodesDown && (source.isOld || source.data?.error);
   const age = known && isFrozen && ` What you see is not current: it is from ${time(known.readAt)} or earlier.`;
   patch(banner, problem && h('p', h('strong', problem[0]), ` ${sentence(problem[1])}`, age));
   main.classList.toggle('old', Boolean(isFrozen));
-  if (known) drawView(route);
+  // The nodes can be restarted from here.
+  if (areDevNodesDown) patch(main, devNodes());
+  else if (known) drawView(route);
   else patch(main, !problem && h('p.note.loading', 'Connecting…'));
 }
 

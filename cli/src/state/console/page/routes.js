@@ -12,10 +12,10 @@ export function currentRoute() {
 }
 
 /** The attributes of a form that opens a view with those of its fields that are filled in. */
-export function submitsTo(view) {
+export function submitsTo(view, toParameters = (fields) => fields) {
   const onsubmit = (event) => {
     event.preventDefault();
-    location.hash = href(view, Object.fromEntries([...new FormData(event.currentTarget)].filter(([, value]) => value !== '')));
+    location.hash = href(view, toParameters(Object.fromEntries([...new FormData(event.currentTarget)].filter(([, value]) => value !== ''))));
   };
   return { role: 'search', onsubmit };
 }

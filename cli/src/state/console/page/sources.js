@@ -5,9 +5,9 @@ import { get, withQuery } from './api.js';
 const CLUSTER = 'api/cluster';
 const MIN_INTERVAL_MS = 3000;
 /** A source rests so many times as long as its last read took, which keeps an open page below 1 % of a core on the nodes. */
-const REST_FACTOR = 20;
-/** The same for a read of all shards, which keeps the nodes busy for most of its time. */
-const SWEEP_REST_FACTOR = 400;
+const REST_FACTOR = 100;
+/** The same for a long list, which keeps the nodes busy for most of its time. */
+const COSTLY_REST_FACTOR = 400;
 /** In `funk dev`, seeing a change soon matters more. */
 const DEV_REST_FACTOR = 5;
 /** Data counts as old when its refresh is so late. */
@@ -29,7 +29,7 @@ class Source {
 
   /**
    * A list is read page by page until it has `wanted` items, or for `maxRequests`.
-   * `isSweep` marks a costly read, `isManual` one that never refreshes by itself, and `intervalMs` sets a fixed interval.
+   * `isCostly` marks a read of all shards or of many rows, `isManual` one that never refreshes by itself, and `intervalMs` sets a fixed interval.
    */
   constructor(path, parameters, options) {
     Object.assign(this, { path, parameters, wanted: 0, maxRequests: 20 }, options);
@@ -62,7 +62,7 @@ class Source {
     if (!this.data) this.dueAt = Infinity;
     const { data, error } = await this.#readPages(earlier, isCurrent).then((data) => ({ data }), (error) => ({ error }));
     if (!isCurrent()) return;
-    const factor = sources.get(CLUSTER)?.data?.is_dev ? DEV_REST_FACTOR : this.isSweep ? SWEEP_REST_FACTOR : REST_FACTOR;
+    const factor = sources.get(CLUSTER)?.data?.is_dev ? DEV_REST_FACTOR : this.isCostly ? COSTLY_REST_FACTOR : REST_FACTOR;
     const rest = Math.max(MIN_INTERVAL_MS, (Date.now() - begun) * factor);
     if (data) this.data = data;
     if (data && !earlier) this.readAt = begun;

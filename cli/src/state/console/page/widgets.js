@@ -17,7 +17,7 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 
 export const button = (text, onclick, tone = '') => h(`button.${tone}`, { type: 'button', onclick }, text);
 
-export const errorText = (text) => h('pre.error', { tabindex: text.length > 400 && 0 }, visible(inProgramTerms(text)));
+export const errorText = (text) => h('pre.error', visible(inProgramTerms(text)));
 
 export const entityLink = (entity, further) => h('a.key', { href: entityHref(entity, further) }, shorten(keyText(entity), MAX_KEY_LENGTH));
 

@@ -1,14 +1,14 @@
 // Finds entities by their key, a prefix of it, or a term in an index.
 
-import { stateCommand } from '../commands.js';
+import { entityCommand, stateCommand } from '../commands.js';
 import { h } from '../dom.js';
 import { keyText, number, oneLine, termText } from '../format.js';
 import { submitsTo } from '../routes.js';
 import { read } from '../sources.js';
-import { commandLine, entityLink, field, input, loaded, name, note, readMore, section, select, table, total, value } from '../widgets.js';
+import { commandLine, entityLink, field, input, loaded, name, note, readMore, select, table, total, value } from '../widgets.js';
 
-/** A search reads all shards for each kind, so one without a kind covers only so many. */
-const MAX_KINDS = 4;
+/** A search by prefix without a kind covers only so many. */
+const MAX_KINDS = 6;
 const MATCHES = [['', 'is'], ['prefix', 'begins with'], ['typed', 'is this JSON']];
 
 function keyForm({ kind, prefix, index }, kinds) {
@@ -18,24 +18,15 @@ function keyForm({ kind, prefix, index }, kinds) {
 }
 
 function indexForm(parameters, indexes) {
-  const chosen = indexes.find(({ kind, name: index }) => kind === parameters.kind && index === parameters.index) ?? indexes[0];
+  const chosen = indexes.findIndex(({ kind, name: index }) => kind === parameters.kind && index === parameters.index);
   const choices = indexes.map(({ kind, name: index }, at) => [String(at), oneLine(`${index} of ${kind}`)]);
-  const choice = select('choice', String(indexes.indexOf(chosen)), choices);
-  choice.removeAttribute('name');
-  // The URL names the kind and the index, which one choice sets together.
-  const onchange = ({ currentTarget: form }) => {
-    const { kind, name: index } = indexes[form.querySelector('select').value];
-    [form.elements.kind.value, form.elements.index.value] = [kind, index];
-    form.requestSubmit();
-  };
+  const toParameters = ({ choice, ...others }) => ({ kind: indexes[choice].kind, index: indexes[choice].name, ...others });
   return h(
     'form.filters',
-    submitsTo('entities'),
-    h('input', { type: 'hidden', name: 'kind', value: chosen.kind }),
-    h('input', { type: 'hidden', name: 'index', value: chosen.name }),
-    field('Or by index', Object.assign(choice, { onchange: ({ currentTarget }) => onchange({ currentTarget: currentTarget.form }) })),
-    field('where the term', select('match', parameters.match, MATCHES)),
-    field('Term', input('term', parameters.term)),
+    submitsTo('entities', toParameters),
+    field('Or by index', select('choice', String(chosen), choices)),
+    field('Its term', select('match', parameters.match, MATCHES)),
+    field('Term; empty for all', input('term', parameters.term)),
     h('button', 'Find'),
   );
 }
@@ -52,31 +43,44 @@ function byIndex({ kind, index, term, match }) {
   return [loaded(source, draw), commandLine(stateCommand('find', [kind, index], { [match === 'prefix' ? 'prefix' : 'term']: term, typed: match === 'typed' }))];
 }
 
-function byPrefix(kind, prefix) {
-  const source = read('api/keys', { kind, prefix }, { isSweep: true, wanted: 100 });
-  const draw = (page) => {
-    const items = [...new Map(page.items.map((item) => [JSON.stringify([item.kind, item.key, item.key_hex]), item])).values()];
-    const order = (a, b) => Number(b.key === prefix) - Number(a.key === prefix) || a.kind.localeCompare(b.kind) || keyText(a).localeCompare(keyText(b), 'en', { numeric: true });
-    const rows = items.sort(order).map((item) => [entityLink(item), name(item.kind), preview(item)]);
-    return [
-      h('div', rows.length ? table(['Key', 'Kind', 'Value'], rows) : !page.next && h('p.empty', prefix ? 'No key begins with this.' : 'There are no entities yet.')),
-      readMore(source, `These are ${number(items.length)} of ${total({ ...page, items })} keys, from some of the shards.`),
-    ];
+const readKeys = (kind, prefix) => read('api/keys', { kind, prefix }, { isCostly: true, wanted: 100 });
+
+/** One table with the keys of all these lists. */
+function keyTable(sources, prefix) {
+  const current = sources.filter((source) => source.data && !source.isOld);
+  const items = new Map(current.flatMap((source) => source.data.items).map((item) => [JSON.stringify([item.kind, item.key, item.key_hex]), item]));
+  const order = (a, b) => Number(b.key === prefix) - Number(a.key === prefix) || a.kind.localeCompare(b.kind) || keyText(a).localeCompare(keyText(b), 'en', { numeric: true });
+  const rows = [...items.values()].sort(order).map((item) => [entityLink(item), name(item.kind), preview(item)]);
+  const unknown = sources.find((source) => !current.includes(source));
+  const partial = current.filter((source) => source.data.next);
+  const rest = (source) => {
+    const of = source.parameters.kind ? ` of ${source.parameters.kind}` : '';
+    return readMore(source, `This page has read ${number(source.data.items.length)} of ${total(source.data)} keys${of}, from some of the shards.`);
   };
-  return [loaded(source, draw), commandLine(prefix ? stateCommand('find', [kind], { prefix }) : stateCommand('list', kind ? [kind] : []))];
+  return [
+    h('div', rows.length > 0 && table(['Key', 'Kind', 'Value'], rows)),
+    h('div', unknown ? loaded(unknown, () => []) : rows.length + partial.length === 0 && h('p.empty', prefix ? 'No key begins with this.' : 'There are no entities yet.')),
+    h('div', partial.map(rest)),
+  ];
+}
+
+/** A search by prefix reads all shards for each kind. So without a kind, it runs only if no key is exactly this one. */
+function byPrefix(kind, prefix, kinds) {
+  const exact = read('api/key', { kind, key: prefix });
+  const searched = kind ? [kind] : exact.data?.items.length === 0 ? (kinds.data ?? []).slice(0, MAX_KINDS) : [];
+  const isComplete = kind || !exact.data || !kinds.data || searched.length === kinds.data.length;
+  const commands = searched.length ? searched.map((one) => stateCommand('find', [one], { prefix })) : exact.data?.items.map((item) => entityCommand('get', item));
+  return [
+    keyTable([exact, ...(kind || kinds.data ? [] : [kinds]), ...searched.map((one) => readKeys(one, prefix))], prefix),
+    !isComplete && note(searched.length ? `Only the first ${MAX_KINDS} kinds were searched by prefix. ` : '', 'Choose a kind to find all its keys that begin with this.'),
+    commands?.map(commandLine),
+  ];
 }
 
 function results(parameters, kinds) {
   const { kind, prefix, index } = parameters;
   if (kind && index) return byIndex(parameters);
-  if (kind || !prefix) return byPrefix(kind, prefix);
-  return loaded(kinds, (all) => {
-    const others = all.slice(MAX_KINDS).map((one) => h('li', name(one), ' ', entityLink({ kind: one, key: prefix })));
-    return [
-      all.slice(0, MAX_KINDS).map((one) => section(`kind.${one}`, h('span', 'Kind ', name(one)), byPrefix(one, prefix))),
-      others.length > 0 && [note('The other kinds were not searched. Choose one above, or open this key in it:'), h('ul.plain', others)],
-    ];
-  });
+  return prefix ? byPrefix(kind, prefix, kinds) : [keyTable([readKeys(kind)]), commandLine(stateCommand('list', kind ? [kind] : []))];
 }
 
 export function entities(parameters) {

@@ -8,7 +8,7 @@ import { read } from '../sources.js';
 import { commandLine, loaded, name, note, readMore, section, table, when } from '../widgets.js';
 
 /** Each request searches 1 MiB of the feed. */
-export const readHistory = (entity) => read('api/entity/history', entity, { isSweep: true, wanted: 50, maxRequests: 16 });
+export const readHistory = (entity) => read('api/entity/history', entity, { isCostly: true, wanted: 50, maxRequests: 16 });
 
 function row({ timeMs, subject, lines, isFirst }) {
   const remark = isFirst && h('small', 'the first known value');

@@ -25,8 +25,8 @@ const LISTS = {
 
 /** Reporting a waiting job loads its entity, so fewer of those are read. */
 export function readJobs(list, job) {
-  const isSweep = list === 'active' || list === 'waiting';
-  return read('api/jobs', { list, job: isSweep ? undefined : job }, { isSweep, wanted: list === 'waiting' ? 500 : 2000 });
+  const isSortedByName = list !== 'active' && list !== 'waiting';
+  return read('api/jobs', { list, job: isSortedByName ? job : undefined }, { isCostly: true, wanted: list === 'waiting' ? 500 : 2000 });
 }
 
 function filters(filter) {

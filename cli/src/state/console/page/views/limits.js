@@ -9,7 +9,7 @@ import { read } from '../sources.js';
 import { badge, commandLine, field, input, loaded, name, note, section, table } from '../widgets.js';
 
 /** The owner counts each queue for it. */
-export const readLimits = () => read('api/limits', {}, { isSweep: true });
+export const readLimits = () => read('api/limits', {}, { isCostly: true });
 
 export const isPaused = (limit) => limit.concurrency === 0;
 

@@ -10,7 +10,7 @@ import { badge, commandLine, entityLink, errorText, loaded, name, note, readMore
 
 const SHOWN_INBOXES = 200;
 
-export const readInboxes = () => read('api/inboxes', {}, { isSweep: true, wanted: 1000 });
+export const readInboxes = () => read('api/inboxes', {}, { isCostly: true, wanted: 1000 });
 
 export function inboxFailure(inbox) {
   const retry = inbox.retry_ms > Date.now() && ['; its next try is ', when(inbox.retry_ms)];

@@ -90,9 +90,10 @@ function draw(timeline, job, history) {
   const all = ordered(timeline, job, history?.writes ?? []);
   const entries = all.slice(-MAX_ENTRIES);
   const [own, compensation] = [false, true].map((wanted) => entries.filter((entry) => entry.isCompensation === wanted));
-  const isExplained = job.state === 'failed' && timeline.entries[job.step]?.errors.length > 0;
+  const current = new Map(Object.entries(timeline.entries)).get(job.step);
+  const isExplained = job.state === 'failed' && current?.errors.length > 0;
   const failure = timeline.failure !== null && !isExplained && { tone: 'bad', noun: 'The job', status: 'has failed for good', details: errorText(withoutPlace(timeline.failure)) };
-  const attempt = job.last_error && !timeline.entries[job.step] && failedAttempt(job);
+  const attempt = job.last_error && !current && failedAttempt(job);
   const unread = timeline.unread.map(([label, received]) => ({ tone: 'calm', noun: 'Signal', label, status: 'has arrived, and the job has not read it', details: value(received) }));
   const items = [...own, failure, ...compensation.map((entry) => ({ ...entry, noun: `Compensating ${entry.noun.toLowerCase()}` })), attempt, ...unread].filter(Boolean);
   const facts = [
