@@ -187,15 +187,15 @@ use('markup in every field stays text, and long text fits a narrow window', sett
   };
   await showsAsText('', {}, ['step error ']);
   await showsAsText('jobs', {}, ['-', 'step error ']);
-  await showsAsText('messages', {}, ['-', 'inbox error ']);
+  await showsAsText('messages', {}, ['-', 'inbox error blocked ']);
   await showsAsText('timers', {}, ['-', 'timer:', 'timer error ']);
   await showsAsText('load', {}, ['-']);
   assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status']);
   await showsAsText('entities', { prefix: '-<' }, ['-', '"body":"']);
   await showsAsText('entities', { kind: 'note', index: 'words' }, ['-', 'term ']);
   await showsAsText('entity', { kind: 'note', key: ODD_KEY }, [
-    'Step step', 'result ', 'Signal signal', 'received ', 'step error ', 'Signal unread', 'unread ', 'timer:', 'timer error ', 'inbox error ', 'blocked ',
-    'delayed ', 'rejected ', 'refusal ', 'Map map', 'item 00 ', 'row ', 'Log log', 'entry 59 ', 'term ',
+    'Step step', 'result ', 'Signal signal', 'received ', 'step error ', 'Signal unread', 'unread ', 'timer:', 'timer error ', 'inbox error blocked ', 'blocked ',
+    'delayed ', 'rejected ', 'refusal rejected ', 'Map map', 'item 00 ', 'row ', 'Log log', 'entry 59 ', 'term ',
   ]);
   assert.equal(JSON.parse((await runShown(page.locator('#messages'))).split('\n')[0]).key, ODD_KEY);
 }, { viewport: { width: 380, height: 800 }, colorScheme: 'dark' });
