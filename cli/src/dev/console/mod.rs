@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{get, post};
 use funk::Role;
@@ -19,12 +19,13 @@ use serde_json::{Value, json};
 use super::fleet::{Action, ActionError, Fleet};
 use super::node::Node;
 use crate::state::console::access::same_origin;
-use crate::state::console::dev_routes;
+use crate::state::console::dev::DevConsole;
 use crate::state::console::http::{Rejection, respond};
 
 pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
     let nodes = fleet.nodes.iter().map(|node| node.listen).collect();
-    let console = dev_routes(fleet.launch.dir.cluster.clone(), nodes);
+    let console = DevConsole::new(fleet.launch.dir.cluster.clone(), nodes);
+    let follow = from_fn_with_state((fleet.clone(), console.clone()), follow_lone_node);
     // `--console` may be any address of this machine.
     let is_own: fn(&IpAddr) -> bool = |_| true;
     Router::new()
@@ -35,8 +36,23 @@ pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
         .route("/history", get(history::history))
         .route("/job/{action}", post(entities::repair_job))
         .with_state(fleet)
-        .merge(console)
+        .merge(console.routes().route_layer(follow))
         .layer(from_fn_with_state(is_own, same_origin))
+}
+
+/// A lone node listens on another port after each start.
+async fn follow_lone_node(
+    State((fleet, console)): State<(Arc<Fleet>, DevConsole)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if let [node] = &fleet.nodes[..]
+        && request.uri().path().starts_with("/api/")
+        && let Some(status) = node.status().await
+    {
+        console.follow(status.addr).await;
+    }
+    next.run(request).await
 }
 
 async fn status(State(fleet): State<Arc<Fleet>>) -> Response {

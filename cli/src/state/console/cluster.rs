@@ -39,14 +39,15 @@ pub(super) async fn describe(State(session): State<Arc<Session>>) -> Response {
     };
     view["is_dev"] = matches!(session.access, Access::Development).into();
     view["may_change"] = session.access.may_change().into();
-    view["flags"] = session.connection.flags().into();
+    view["flags"] = session.link().connection.flags().into();
     respond(&view)
 }
 
 async fn status_at(session: &Session, address: SocketAddr) -> Result<NodeStatus, String> {
-    let client = session.client_for(address).await;
+    let link = session.link();
+    let client = link.client_for(address).await;
     let status = client.map_err(|failure| failure.message)?.status(address);
-    (status.await).map_err(|error| session.connection.explain(&error))
+    (status.await).map_err(|error| link.connection.explain(&error))
 }
 
 /// The address and the status of any node that has joined. Only if the last contact fails are all known addresses tried.
@@ -63,7 +64,8 @@ async fn first_status(session: &Session) -> Result<(SocketAddr, NodeStatus), Str
     {
         return Ok(found);
     }
-    let (_, seeds) = session.client().await.map_err(|failure| failure.message)?;
+    let link = session.link();
+    let (_, seeds) = link.client().await.map_err(|failure| failure.message)?;
     addresses.extend(seeds);
     let tries = Vec::from_iter(addresses.into_iter().map(|address| joined(address).boxed()));
     select_ok(tries).await.map(|(found, _)| found)

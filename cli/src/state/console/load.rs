@@ -13,10 +13,11 @@ const KEYS_PER_MEASURE: usize = 5;
 
 pub(super) async fn top(State(session): State<Arc<Session>>) -> Reply {
     let (entities, _) = session.connect().await?;
-    let (_, seeds) = session.client().await?;
+    let link = session.link();
+    let (_, seeds) = link.client().await?;
     let contact = session.memory().contacts.first().copied();
     let address = contact.unwrap_or(seeds[0]);
-    let map = session.client_for(address).await?.shard_map(address).await;
+    let map = link.client_for(address).await?.shard_map(address).await;
     let map = map.map_err(Rejection::unavailable)?;
     Ok(respond(&entities.top(&map, KEYS_PER_MEASURE).await?))
 }

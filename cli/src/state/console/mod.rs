@@ -2,9 +2,12 @@
 
 pub(crate) mod access;
 mod cluster;
+#[cfg(unix)]
+pub(crate) mod dev;
 mod entity;
 mod files;
 pub(crate) mod http;
+mod link;
 mod lists;
 mod load;
 mod repairs;
@@ -80,7 +83,7 @@ impl ConsoleArgs {
             () = signals.next() => Ok(()),
             result = served => result,
         };
-        session.close().await;
+        session.link().close().await;
         result.map(|()| 0)
     }
 }
@@ -92,16 +95,6 @@ async fn check(session: &Session) -> Result<(), Failure> {
         Ok(Err(error)) if error.kind() == ErrorKind::Invalid => Err(Failure::error(error)),
         _ => Ok(()),
     }
-}
-
-/// The page and its API for the nodes of `funk dev`, without a token. The caller adds [`access::same_origin`].
-#[cfg(unix)]
-pub(crate) fn dev_routes(
-    cluster: funk::ids::ClusterName,
-    nodes: Vec<std::net::SocketAddr>,
-) -> Router {
-    let connection = Connection::local(cluster, nodes);
-    routes(Arc::new(Session::new(connection, Access::Development)))
 }
 
 fn routes(session: Arc<Session>) -> Router {
