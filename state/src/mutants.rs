@@ -203,6 +203,12 @@ funk::declare_mutants! {
     FailedAttemptKeepsPlace = "failed-attempt-keeps-place",
     /// A job is suspended although its step has just been admitted (rule W19).
     SuspensionMissesAdmission = "suspension-misses-admission",
+    /// A wait for a limit starts the job's attempts again (rule W19).
+    QueueRenewsAttempts = "queue-renews-attempts",
+    /// A job keeps its place while a newer program runs other steps first (rule W19).
+    UnclaimedTicketStays = "unclaimed-ticket-stays",
+    /// A try begins although it was admitted under higher numbers than its own (rule W19).
+    OldNumbersAdmit = "old-numbers-admit",
     /// The owners of tickets are called before their grants are durable (rule W20).
     AdmitsBeforeCommit = "admits-before-commit",
     /// A round ignores the grants in the record (rule W20).

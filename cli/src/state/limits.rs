@@ -22,7 +22,7 @@ pub(super) struct Options {
     /// With --set: how many steps may begin in a period, such as 100/1m or 5/s
     #[arg(long, value_name = "COUNT/PERIOD", group = "numbers", value_parser = rate)]
     rate: Option<Rate>,
-    /// Return this limit to the numbers of the program
+    /// Return all numbers of this limit to those of the program
     #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "numbers"])]
     unset: Option<String>,
     /// Print a line of JSON for each limit
@@ -33,7 +33,10 @@ pub(super) struct Options {
 pub(super) fn rate(text: &str) -> Result<Rate, String> {
     let usage = || "write a count and a period, such as 100/1m or 5/s".to_owned();
     let (count, period) = text.split_once('/').ok_or_else(usage)?;
-    let period = duration(period).or_else(|_| duration(&format!("1{period}")));
+    let period = match period.starts_with(char::is_alphabetic) {
+        true => duration(&format!("1{period}")),
+        false => duration(period),
+    };
     let period = period.map_err(|_| usage())?;
     Ok(Rate::new(count.parse().map_err(|_| usage())?, period))
 }
@@ -48,6 +51,9 @@ impl Options {
         }
         match self.json {
             true => crate::write_out(limits.iter().map(crate::output::json)),
+            false if limits.is_empty() && self.unset.is_some() => {
+                crate::write_out(["the override is removed"])
+            }
             false if limits.is_empty() => {
                 crate::write_out(["no step has named a limit in the last seven days"])
             }

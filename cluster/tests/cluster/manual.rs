@@ -319,6 +319,19 @@ mod steps {
         Ok(())
     }
 
+    async fn limited(job: Job<Order>, tenant: String) -> Outcome {
+        let send = async |id: String| Outcome::Ok(());
+        const MAIL: Limit = Limit::new("mail")
+            .concurrency(10)
+            .per_key(2)
+            .rate(100, Duration::from_secs(60));
+
+        let options = StepOptions::new().limit(MAIL.key(&tenant));
+        job.step_with_options("send", options, |own| send(own.id))
+            .await?;
+        Ok(())
+    }
+
     #[derive(Default, Serialize, Deserialize)]
     struct Sale {
         payments: std::collections::BTreeSet<String>,

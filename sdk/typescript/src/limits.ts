@@ -1,4 +1,4 @@
-// Limits for steps across the cluster (docs/building/steps.md).
+// Limits for steps across the cluster (docs/building/step-limits.md).
 import { isKey, type Key } from './keys.js';
 import { query } from './protocol.js';
 
@@ -20,7 +20,7 @@ export interface LimitOptions {
 
 function whole(what: string, number: number, max: number): number {
   if (Number.isInteger(number) && number >= 1 && number <= max) return number;
-  throw new TypeError(`${what} must be a whole number from 1 to ${max}, not ${String(number)}`);
+  throw new TypeError(`${what} must be a whole number from 1 to ${max}, not the ${typeof number} ${String(number)}`);
 }
 
 function rateParameters(rate: NonNullable<LimitOptions['rate']>): { rate: number; period: number } {
@@ -52,6 +52,7 @@ export class Limit {
     options: LimitOptions = {},
   ) {
     if (typeof name !== 'string' || !/^[\w.-]{1,64}$/.test(name)) throw new TypeError(`the name of a limit must be 1 to 64 of A-Z, a-z, 0-9, "_", "." and "-", not ${JSON.stringify(name)}`);
+    if (typeof options !== 'object') throw new TypeError('the numbers of a limit are an object, such as { concurrency: 10 }');
     const { concurrency, perKey, rate, ...others } = options;
     for (const other of Object.keys(others)) throw new TypeError(`a limit has no ${other}; use concurrency, perKey and rate`);
     this.#numbers = query({

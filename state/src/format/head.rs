@@ -121,7 +121,9 @@ impl Head {
             .map(|name| name.len() + ITEM_BYTES);
         let failures = self.kept.len() * (MAX_NOTED_REASON_BYTES + MAX_NAME_BYTES);
         let tickets = self.tickets.iter().map(|((job, step), ticket)| {
-            job.len() + step.len() + ticket.limit.len() + ticket.key.len() + 2 * ITEM_BYTES
+            let names = job.len() + step.len() + ticket.limit.len() + ticket.key.len();
+            let failures = ticket.failures.iter().len() * (MAX_NOTED_REASON_BYTES + MAX_NAME_BYTES);
+            names + failures + 2 * ITEM_BYTES
         });
         items.chain(repeats).chain(tickets).sum::<usize>() + failures
     }

@@ -12,6 +12,7 @@ use crate::format::job_notes::value;
 use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::format::steps::Progress;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::step_limit::LimitNumbers;
 
@@ -40,6 +41,15 @@ pub(crate) struct Ticket {
     pub(crate) since_ms: u64,
     pub(crate) declared: Declared,
     pub(crate) state: TicketState,
+    /// In one ticket of a job that has failed, and was then suspended.
+    pub(crate) failures: Option<Box<Failures>>,
+}
+
+/// What the records of a job begin with after it has waited for a limit. That wait gives it no new attempts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Failures {
+    pub(crate) count: u32,
+    pub(crate) progress: Progress,
 }
 
 /// The lists of tickets. Each is an index of the empty kind, which no program can have.
@@ -235,6 +245,7 @@ mod tests {
             since_ms: 0x0202_0202_0202_0202,
             declared: Declared { at_ms: 6, numbers },
             state: TicketState::Admitted,
+            failures: None,
         }
     }
 
@@ -242,9 +253,11 @@ mod tests {
     fn golden_tickets_of_limited_steps() {
         let (mut head, mut short) = (Head::default(), ticket());
         (short.id, short.since_ms) = (7, 5);
+        let (count, progress) = (2, Progress::default());
+        short.failures = Some(Failures { count, progress }.into());
         head.tickets.insert(("j".into(), "s".into()), short);
         let golden =
-            b"\0\0\0\0\x0d\x13\x01\x01j\x01s\x07\x01l\x01t\x05\x06\x01\x03\0\x01\x04\x32\x01";
+            b"\0\0\0\0\x0d\x1b\x01\x01j\x01s\x07\x01l\x01t\x05\x06\x01\x03\0\x01\x04\x32\x01\x01\x02\0\0\0\0\0\0";
         assert_eq!(head.encode(), golden);
         assert_eq!(Head::decode(golden).as_ref(), Ok(&head));
 

@@ -100,8 +100,11 @@ impl LimitNumbers {
         const MIN_MS: u64 = MIN_RATE_PERIOD.as_millis() as u64;
         const MAX_MS: u64 = MAX_RATE_PERIOD.as_millis() as u64;
         match (self.concurrency, self.per_key, self.rate) {
-            (Some(count), ..) if count > MAX_LIMIT_CONCURRENCY || (count == 0 && !may_pause) => {
+            (Some(0), ..) if !may_pause => {
                 Some("the concurrency of a limit is 1 to 10,000; only an operator can set it to 0")
+            }
+            (Some(count), ..) if count > MAX_LIMIT_CONCURRENCY => {
+                Some("the concurrency of a limit is at most 10,000")
             }
             (_, Some(count), _) if count == 0 || count > MAX_LIMIT_CONCURRENCY => {
                 Some("the concurrency of a limit for each key is 1 to 10,000")
@@ -119,6 +122,23 @@ impl LimitNumbers {
     pub(crate) fn check(self, may_pause: bool) -> Result<(), Error> {
         self.problem(may_pause)
             .map_or(Ok(()), |problem| Err(Error::invalid(problem)))
+    }
+
+    /// Whether these numbers allow something that `other` does not.
+    pub(crate) fn exceeds(self, other: Self) -> bool {
+        let is_more = |own: Option<u32>, other: Option<u32>| {
+            other.is_some_and(|other| own.is_none_or(|own| own > other))
+        };
+        let is_faster = |other: Rate| {
+            let product = |count: u32, ms: u64| u128::from(count) * u128::from(ms);
+            self.rate.is_none_or(|own| {
+                own.count > other.count
+                    || product(own.count, other.period_ms) > product(other.count, own.period_ms)
+            })
+        };
+        is_more(self.concurrency, other.concurrency)
+            || is_more(self.per_key, other.per_key)
+            || other.rate.is_some_and(is_faster)
     }
 
     /// These numbers, and those of `other` where there is none.

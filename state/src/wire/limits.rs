@@ -14,7 +14,9 @@ use crate::types::step_limit::LimitNumbers;
 pub(crate) enum LimitCall {
     Wake(Changed),
     /// To the shard of a ticket's entity: admits the ticket with this row if it is queued, and deletes the row if there is no such ticket.
-    Admit(Bytes),
+    ///
+    /// The numbers are the program's, as the round knew them.
+    Admit(Bytes, LimitNumbers),
     /// Responds with a [`LimitReport`] for each limit.
     Status,
     /// Overrides these numbers. `None` removes all overrides.

@@ -199,6 +199,7 @@ mod tests {
                 since_ms: id,
                 declared: Declared::default(),
                 state: TicketState::Queued,
+                failures: None,
             };
             ticket.row("k", b"e")
         };

@@ -145,9 +145,13 @@ impl AttemptState {
             .retain(|own, it| own != step || it.what.retry_ms != u64::MAX);
     }
 
-    /// The step's ticket has been removed. That makes room for the next step that has none.
     pub(crate) fn note_ticket_removed(&mut self, step: &str) {
         self.places.forget(step);
+        self.note_room();
+    }
+
+    /// The next step that has no ticket should ask again.
+    pub(crate) fn note_room(&mut self) {
         for next in self.places.without_ticket() {
             if let Some(pending) = self.backoffs.get_mut(next).filter(|it| it.due_ms > 0) {
                 pending.due_ms = 0;

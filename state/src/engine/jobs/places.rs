@@ -22,6 +22,11 @@ impl Places {
         &self.released
     }
 
+    /// Whether the step queues or runs under a ticket.
+    pub(crate) fn has(&self, step: &str) -> bool {
+        self.queued.contains(step) || self.running.contains(step)
+    }
+
     /// Whether a step waits for a limit, with or without a ticket.
     pub(crate) fn has_waiting(&self) -> bool {
         !self.queued.is_empty() || !self.without_ticket.is_empty()

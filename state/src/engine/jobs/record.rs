@@ -4,9 +4,11 @@ use crate::engine::rows::ONLY;
 use crate::engine::write::change;
 use crate::engine::{Hold, Reset, Shard};
 use crate::format::head::Head;
+use crate::format::job_notes::MAX_NOTED_REASON_BYTES;
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Record, RecordKey, Timer};
 use crate::format::steps::{Begun, Progress};
+use crate::format::tickets::Failures;
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
 use crate::types::retry::RetryPolicy;
@@ -62,6 +64,18 @@ impl JobRecord {
     pub(crate) fn attempt(&self) -> u32 {
         let counted = self.timer.failures.saturating_sub(self.progress.excused);
         counted.saturating_add(1)
+    }
+
+    /// Rule W19: what outlasts a wait for a limit, if anything.
+    pub(crate) fn failures(&self) -> Option<Failures> {
+        let (count, mut progress) = (self.timer.failures, self.progress.clone());
+        progress.running = None;
+        if let Some(error) = &mut progress.error {
+            error.truncate(error.floor_char_boundary(MAX_NOTED_REASON_BYTES));
+        }
+        let has_failed = count > 0 || progress.crashes > 0;
+        (has_failed && !mutated(Mutant::QueueRenewsAttempts))
+            .then_some(Failures { count, progress })
     }
 
     /// Rule W7: a stored result starts the attempts and the backoff again.
@@ -134,8 +148,15 @@ pub(in crate::engine) fn records(
                 (KeyType::Waiting, wait.until_ms)
             });
             let mut record = Record::default();
-            let timer = is_new.then(|| (ONLY.to_owned(), Timer::at(due_ms)));
-            record.content.timers.extend(timer);
+            if is_new {
+                let mut timer = Timer::at(due_ms);
+                let mut tickets = head.tickets_of(name);
+                if let Some(failures) = tickets.find_map(|(_, ticket)| ticket.failures.as_ref()) {
+                    timer.failures = failures.count;
+                    record.content.state = failures.progress.encode();
+                }
+                record.content.timers.insert(ONLY.to_owned(), timer);
+            }
             changes.push(change(&entity.part(key_type, &id.0.to_be_bytes()), &record));
         }
     }

@@ -173,7 +173,7 @@ impl Blob {
 
     /// Makes this transaction end the attempt, for its pending wait.
     pub async fn begin_waiting(&mut self, job: &Attempt) -> Result<(), Error> {
-        self.steps().begin_waiting(job).await
+        self.steps().begin_waiting(job, None).await
     }
 
     /// Sets the result of the job.

@@ -131,6 +131,7 @@ impl Inspector {
                 if steps.phase(job).await? == Phase::Running {
                     steps.forget_final_errors(job).await?;
                 }
+                steps.note_failures(job, None);
                 steps.writer.renew_job(job, None);
             }
         }

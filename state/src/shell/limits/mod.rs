@@ -71,12 +71,12 @@ impl Limits {
         call: LimitCall,
     ) -> Result<Bytes, Error> {
         self.gateway.check_step_limits()?;
-        if owned.shard != SHARD && !matches!(call, LimitCall::Admit(_)) {
+        if owned.shard != SHARD && !matches!(call, LimitCall::Admit(..)) {
             return Err(Error::invalid("this shard does not have the limits"));
         }
         match call {
             LimitCall::Wake(changed) => self.node.limits.want_rounds(changed),
-            LimitCall::Admit(row) => self.admit_ticket(owned, row).await?,
+            LimitCall::Admit(row, numbers) => self.admit_ticket(owned, row, numbers).await?,
             LimitCall::Status => {
                 self.records.barrier().await?;
                 return Ok(encode(&self.reports(owned).await?));
@@ -88,7 +88,8 @@ impl Limits {
                     *own = numbers.map_or_else(LimitNumbers::default, |new| new.or(*own));
                 };
                 self.amend(owned, limit.clone(), amend).await?;
-                tracing::warn!(node = %self.node.name(), limit, ?numbers, "an operator has changed a limit");
+                let set = serde_json::to_string(&numbers).expect("plain data always encodes");
+                tracing::warn!(node = %self.node.name(), limit, %set, "an operator has changed a limit");
             }
             LimitCall::Refill(limit) => {
                 self.records.barrier().await?;
@@ -114,7 +115,12 @@ impl Limits {
     }
 
     /// The part of a ticket's owner.
-    async fn admit_ticket(&self, owned: OwnedShard, row: Bytes) -> Result<(), Error> {
+    async fn admit_ticket(
+        &self,
+        owned: OwnedShard,
+        row: Bytes,
+        numbers: LimitNumbers,
+    ) -> Result<(), Error> {
         let cluster = self.node.cluster()?;
         let is_own = |ticket: &TicketRow| cluster.shard_of(&ticket.entity_key) == Some(owned.shard);
         let ticket = TicketRow::parse(&row).filter(is_own);
@@ -122,7 +128,7 @@ impl Limits {
         let entity = RecordKey::checked(&ticket.kind, &ticket.entity_key)?;
         let mut transaction = Transaction::open(&self.records, owned, &entity, None).await?;
         let mut steps = transaction.draft_mut().steps(&self.records);
-        if !steps.admit(&ticket.kind, &ticket.entity_key, &row) {
+        if !steps.admit(&ticket.kind, &ticket.entity_key, &row, numbers) {
             self.custody.check_not_suspended()?;
             let held = &transaction.held;
             held.step(|shard, lock| shard.delete_ticket_row(lock, row))

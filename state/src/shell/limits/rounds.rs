@@ -17,6 +17,7 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::node::LIMIT_CALL_TIMEOUT;
 use crate::shell::node::limits::Wanted;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::step_limit::LimitNumbers;
 use crate::wire::limits::LimitCall;
 
 /// How often each limit with a queue has a round, because a call may be lost.
@@ -28,6 +29,7 @@ const CALLS_IN_FLIGHT: usize = 256;
 
 /// The outcome of a round, once it is durable.
 pub(super) struct Decided {
+    declared: LimitNumbers,
     grants: Vec<Bytes>,
     running: Vec<Bytes>,
     refill_ms: Option<u64>,
@@ -107,6 +109,7 @@ impl Limits {
             durable.await.map_err(failed)?;
         }
         Ok(Decided {
+            declared: round.record.declared.numbers,
             refill_ms: round.refill_ms(),
             grants: round.record.grants,
             running,
@@ -172,7 +175,7 @@ impl Limits {
                 .entry(limit.clone())
                 .or_insert_with(|| Active::new(now));
             match decided {
-                Ok(decided) => self.call_owners(own.update(decided, now)),
+                Ok(decided) => self.call_owners(decided.declared, own.update(decided, now)),
                 Err(error) => {
                     // An unavailable store is reported elsewhere.
                     if error.kind() == ErrorKind::Unreadable && !own.has_failed {
@@ -189,14 +192,19 @@ impl Limits {
     }
 
     /// The calls run in the background, so that an owner which is down delays no round.
-    fn call_owners(&self, rows: Vec<Bytes>) {
+    fn call_owners(&self, numbers: LimitNumbers, rows: Vec<Bytes>) {
         let Some(cluster) = self.node.cluster().ok().filter(|_| !rows.is_empty()) else {
             return;
         };
         let calls = Vec::from_iter(rows.into_iter().filter_map(|row| {
             let shard = cluster.shard_of(&TicketRow::parse(&row)?.entity_key)?;
             let node = self.node.clone();
-            Some(async move { drop(node.call_limits(shard, LimitCall::Admit(row)).await) })
+            Some(async move {
+                drop(
+                    node.call_limits(shard, LimitCall::Admit(row, numbers))
+                        .await,
+                )
+            })
         }));
         let calls = stream::iter(calls).buffer_unordered(CALLS_IN_FLIGHT);
         drop(self.node.environment().spawn(calls.collect::<()>()));

@@ -189,7 +189,7 @@ impl Monitor {
         Some(())
     }
 
-    /// What waits in the record of an inbox or a job. A job is a queue of one, which is empty while it runs.
+    /// What waits in the record of an inbox or a job. A job is a queue of one, which is empty while it runs, and in its first backoffs.
     fn read_queue(
         &self,
         key: &RecordKey,
@@ -211,8 +211,11 @@ impl Monitor {
         }
         let since = self.scheduler.running.running_since(key);
         let running_for = since.map(|since| self.node.now().lease.since(since));
+        // An early backoff is as the program wants it. A job that keeps failing has a condition of its own.
+        let due_ms = content.timers.get(ONLY).map_or(0, |timer| timer.due_ms);
+        let is_early = (1..MIN_FAILURES).contains(&failures) && due_ms > self.node.now_ms();
         let queue = Collection {
-            next: u64::from(running_for.is_none()),
+            next: u64::from(running_for.is_none() && !is_early),
             ..Collection::default()
         };
         let is_failing = running_for.is_none_or(|duration| duration < RECOVERED_AFTER);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use funk::{OwnedShard, ShardGuard};
 use funk_history::trace::{Handler, Source, Stage, Trace};
 use futures_util::FutureExt;
-use futures_util::future::try_join;
+use futures_util::future::{join, try_join};
 
 use super::Scheduler;
 use super::running::RECOVERED_AFTER;
@@ -20,7 +20,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::{Content, RecordKey};
 use crate::format::steps::{Progress, RETRY};
-use crate::format::tickets::TicketState;
+use crate::format::tickets::{Failures, TicketState};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
@@ -39,6 +39,8 @@ use crate::types::retry::{RetryPolicy, shortened};
 
 /// How long a job waits while too many are due on its node, or its entity cannot be read or changed.
 const DEFERRAL: Duration = Duration::from_secs(10);
+/// How long a job may take to ask for the tickets that it has from earlier attempts, if it runs other steps.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 const LOST: &str = "its node crashed or was cut off during the attempt";
 
 /// The owner's work on the record of a job. `None`, from all its methods: the store or the shard was not available.
@@ -56,11 +58,12 @@ enum Change {
     Wake,
     /// The record says why.
     Fail(Progress),
-    Suspend,
+    Suspend(Option<Failures>),
     End,
     AwaitRetry,
     ForgetUnhandled,
     RemoveReleased,
+    RemoveUnclaimed,
     RemoveTickets,
 }
 
@@ -78,9 +81,9 @@ impl Change {
                     steps.note_exhausted(job, progress.step.as_deref())?;
                 }
             }
-            Self::Suspend => {
+            Self::Suspend(failures) => {
                 steps.store_notes(attempt, None).await?;
-                steps.begin_waiting(attempt).await?;
+                steps.begin_waiting(attempt, failures).await?;
             }
             Self::End => steps.finish_job(attempt).await?,
             Self::AwaitRetry => {
@@ -88,15 +91,12 @@ impl Change {
                 steps.writer.remove_tickets(job);
             }
             Self::RemoveReleased => steps.remove_released(attempt),
+            Self::RemoveUnclaimed => steps.remove_unclaimed(attempt),
             Self::RemoveTickets => steps.writer.remove_tickets(job),
             Self::ForgetUnhandled => steps.forget_unhandled(attempt).await?,
         }
         Ok(())
     }
-}
-
-fn has_tickets(content: &Content, attempt: &Attempt) -> bool {
-    content.head().tickets_of(&attempt.name).next().is_some()
 }
 
 impl Scheduler {
@@ -196,6 +196,7 @@ impl Run<'_> {
             node: self.scheduler.node.clone(),
             id: self.id,
             has_workflows: self.scheduler.gateway.has_workflows(),
+            had_tickets: content.head().tickets_of(name).next().is_some(),
             state: Default::default(),
             stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
             progressed: Default::default(),
@@ -220,7 +221,7 @@ impl Run<'_> {
         }
         let place = self.scheduler.due_jobs.try_acquire();
         // A job with a ticket may hold a place of its limit, for which others wait.
-        if place.is_err() && !has_tickets(&self.snapshot().await?, &attempt) {
+        if place.is_err() && !attempt.had_tickets {
             return self.defer();
         }
         let attempt = Arc::new(attempt);
@@ -263,7 +264,7 @@ impl Run<'_> {
         self.replace(
             attempt,
             if is_suspended {
-                Change::Suspend
+                Change::Suspend(record.failures())
             } else {
                 Change::End
             },
@@ -314,20 +315,10 @@ impl Run<'_> {
             self.note_progress();
             std::future::pending().await
         };
-        // Rule W19: the job may run for long before its next commit.
-        let releases = async {
-            while !mutated(Mutant::EndedStepKeepsPlace) {
-                attempt.until_place_is_released().await;
-                if self.apply(attempt, Change::RemoveReleased).await != Some(true) {
-                    break;
-                }
-            }
-            std::future::pending().await
-        };
         let result = tokio::select! {
             biased;
             result = self.call_handler(attempt) => result,
-            never = releases => never,
+            () = self.free_places(attempt) => unreachable!("it never ends"),
             never = recovery => never,
             never = progress => never,
         };
@@ -335,6 +326,28 @@ impl Run<'_> {
             self.note_progress()?;
         }
         Some(result)
+    }
+
+    /// Rule W19: removes the tickets that the attempt does not need, because it may run for long before its next commit. It never ends.
+    async fn free_places(&self, attempt: &Attempt) {
+        let released = async {
+            while !mutated(Mutant::EndedStepKeepsPlace) {
+                attempt.until_place_is_released().await;
+                if self.apply(attempt, Change::RemoveReleased).await != Some(true) {
+                    break;
+                }
+            }
+            std::future::pending::<()>().await;
+        };
+        let unclaimed = async {
+            if attempt.had_tickets && !mutated(Mutant::UnclaimedTicketStays) {
+                self.scheduler.node.environment().sleep(CLAIM_TIMEOUT).await;
+                // A job that is only slow to replay must not lose its turn each time.
+                attempt.until_a_try_runs().await;
+                self.apply(attempt, Change::RemoveUnclaimed).await;
+            }
+        };
+        join(released, unclaimed).await;
     }
 
     async fn call_handler(&self, attempt: &Arc<Attempt>) -> Result<(), String> {
@@ -390,7 +403,8 @@ impl Run<'_> {
             return self.delete();
         }
         // Rule W19: the next attempt may be a day away.
-        if has_tickets(&content, attempt) && !mutated(Mutant::FailedAttemptKeepsPlace) {
+        let has_tickets = content.head().tickets_of(&attempt.name).next().is_some();
+        if has_tickets && !mutated(Mutant::FailedAttemptKeepsPlace) {
             self.apply(attempt, Change::RemoveTickets).await?;
         }
         let (mut how, step) =

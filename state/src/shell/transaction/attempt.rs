@@ -37,6 +37,8 @@ pub struct Attempt {
     pub(crate) id: JobId,
     /// Whether all nodes had the rules W6 to W10 then.
     pub has_workflows: bool,
+    /// Whether the job had tickets then.
+    pub(crate) had_tickets: bool,
     pub(crate) node: Arc<Node>,
     pub(crate) state: watch::Sender<AttemptState>,
     pub(crate) stored: Mutex<Stored>,
@@ -104,6 +106,12 @@ impl Attempt {
         let mut changes = self.state.subscribe();
         let has_released = |state: &AttemptState| !state.places.released().is_empty();
         _ = changes.wait_for(has_released).await;
+    }
+
+    /// Completes when a try of a step runs.
+    pub(crate) async fn until_a_try_runs(&self) {
+        let mut changes = self.state.subscribe();
+        _ = changes.wait_for(AttemptState::has_running_tries).await;
     }
 
     /// Completes when no try of a step runs (rule W17).

@@ -270,6 +270,56 @@ fn w19_a_failed_attempt_holds_no_place_during_its_backoff() {
         world.await_job(|job| job.failures == 1).await;
         world.start_on("b").await;
         assert_eq!(sent(2).await, ["a", "b"]);
+        // Neither that backoff nor a queue makes a job late.
+        world.queue(&["c"]).await;
+        sleep(75_000).await;
+        assert_eq!(world.warning("jobs-late"), None);
+    });
+}
+
+#[test]
+fn w19_a_job_that_queues_between_its_attempts_still_runs_out_of_them() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let (options, attempt) = (under(MAIL.rate(1, 2 * SECOND)), job.attempt().to_string());
+            job.step_with_options("send", options, |_| fail(&attempt, "down"))
+                .await
+        });
+        world.order_with(RetryPolicy::default().attempts(3)).await;
+        let job = world
+            .await_job(|job| !job.running && !job.limits.is_empty())
+            .await;
+        assert_eq!(sent(3).await, ["1", "2", "3"]);
+        assert_eq!(job.last_error.as_deref(), Some("down"));
+        assert_eq!(world.failure().await, "down");
+    });
+}
+
+#[test]
+fn w19_a_backlog_runs_under_the_lower_numbers_of_a_new_program() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| send(&job, "send", MAIL.concurrency(5)).await);
+        world.queue(&KEYS[..4]).await;
+        sleep(1_000).await;
+        program(async |job| send(&job, "send", ONE).await);
+        world.client.reset_limit("mail").await.unwrap();
+        assert_eq!(sent(4).await, KEYS[..4]);
+        assert_eq!(PEAKS.get(), (1, 1));
+    });
+}
+
+#[test]
+fn w19_a_job_whose_new_code_runs_another_step_first_gives_up_its_place() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| send(&job, "send", ONE).await);
+        world.queue(&["a", "a2"]).await;
+        sleep(1_000).await;
+        holder(async |job| job.step("new", |_| pending::<Result<(), BoxError>>()).await);
+        world.client.reset_limit("mail").await.unwrap();
+        assert_eq!(sent(1).await, ["a2"]);
     });
 }
 

@@ -157,12 +157,30 @@ fn steps_that_kill_their_program_count_as_crashes() {
 
 #[test]
 fn operators_see_and_steer_the_limits_of_steps() {
-    let scratch = Scratch::new("state-steps-limits");
-    let proxy = Puppet::alone(&scratch, "--state log --job /job");
-    let run = |arguments| state(&scratch, &proxy, arguments);
+    a_limit_is_paused_and_reset(&Scratch::new("state-limits"), "log");
+}
+
+#[test]
+fn operators_see_and_steer_the_limits_of_steps_with_postgres() {
+    let (Some(mut postgres), scratch) = (Postgres::create(), Scratch::new("state-limits-pg"))
+    else {
+        return;
+    };
+    postgres.start(&[]);
+    a_limit_is_paused_and_reset(&scratch, &postgres.url());
+}
+
+fn a_limit_is_paused_and_reset(scratch: &Scratch, store: &str) {
+    let data = scratch.join("n1");
+    let proxy = Puppet::alone(
+        scratch,
+        &format!("--state {store} --job /job --data-dir {data}"),
+    );
+    let run = |arguments| state(scratch, &proxy, arguments);
     request(&proxy, "k", &["PUT /jobs/a"], 200);
     run("limits --unset mail").fails(1, &["no step has named"]);
     run("limits --set mail --per-key 0").fails(1, &["1 to 10,000"]);
+    run("limits --set mail --rate 5/0s").fails(2, &["such as 100/1m"]);
     let paused = run("limits --set mail --concurrency 0 --rate 5/s");
     assert!(paused.succeeds().contains("paused by an operator"));
 
@@ -189,6 +207,12 @@ fn operators_see_and_steer_the_limits_of_steps() {
             .contains(r#""concurrency":3,"per_key":2,"rate":null"#)
     );
     let job = attempt(&proxy, "1", None);
+    // An admitted step has its place before it begins.
+    assert!(
+        run("limits --json")
+            .succeeds()
+            .contains(r#""running":1,"waiting":0"#)
+    );
     job.state("POST", step).is(201, "");
     job.state("DELETE", "/steps/send/place").is(204, "");
     let limits = || run("limits --json").succeeds().to_owned();

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 
 use super::Steps;
+use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::record::Failed;
-use crate::format::tickets::{Declared, Ticket, TicketState};
+use crate::format::tickets::{Declared, Failures, Ticket, TicketState};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::{ADMISSION_TIMEOUT, Attempt};
 use crate::types::error::Error;
 use crate::types::limits::MAX_LIMITED_STEPS;
-use crate::types::step_limit::Limit;
+use crate::types::step_limit::{Limit, LimitNumbers};
 
 impl Steps<'_> {
     /// A step inside another one would wait while that holds a task, and perhaps the place that it needs.
@@ -68,12 +69,20 @@ impl Steps<'_> {
             since_ms,
             declared,
             state: TicketState::Queued,
+            failures: None,
         };
         let has_ended = attempt.read(|state| state.places.released().contains(step));
         let old = old.filter(|old| old.limit == limit.name && old.key == limit.key);
         let ticket = match old.map(|old| (old.state, old.clone())) {
             Some((TicketState::Queued, old)) if old.declared.numbers == limit.numbers => old,
             Some((TicketState::Queued, old)) => Ticket { declared, ..old },
+            // A deployment has lowered the numbers, which the limit learns only now.
+            Some((TicketState::Admitted, old))
+                if old.declared.numbers.exceeds(limit.numbers)
+                    && !mutated(Mutant::OldNumbersAdmit) =>
+            {
+                new(old.since_ms)
+            }
             Some((TicketState::Admitted, old)) => Ticket {
                 declared,
                 state: TicketState::Running,
@@ -116,13 +125,25 @@ impl Steps<'_> {
         }
     }
 
+    /// Removes the tickets of earlier attempts that this one has not asked for.
+    pub(crate) fn remove_unclaimed(&mut self, attempt: &Attempt) {
+        let is_claimed = |step: &str, _: &Ticket| attempt.read(|state| state.places.has(step));
+        self.writer.retain_tickets(&attempt.name, is_claimed);
+        attempt.update(AttemptState::note_room);
+    }
+
     /// The attempt is being suspended, so only its pending steps keep their tickets. Returns whether one of those steps can continue.
-    pub(super) fn suspend_tickets(&mut self, attempt: &Attempt) -> bool {
+    pub(super) fn suspend_tickets(
+        &mut self,
+        attempt: &Attempt,
+        failures: Option<Failures>,
+    ) -> bool {
         let job = &attempt.name;
         let (queued, has_waiting) =
             attempt.read(|state| (state.places.queued().clone(), state.places.has_waiting()));
         self.writer
             .retain_tickets(job, |step, _| queued.contains(step));
+        self.note_failures(job, failures);
         let mut own = self.writer.content.head().tickets_of(job).peekable();
         // The lock was released since the steps have asked.
         let has_room = has_waiting && own.peek().is_none();
@@ -130,8 +151,25 @@ impl Steps<'_> {
         has_room || (is_admitted && !mutated(Mutant::SuspensionMissesAdmission))
     }
 
+    /// Sets the failures with which the job's next records begin, while it has tickets.
+    pub(crate) fn note_failures(&mut self, job: &str, mut failures: Option<Failures>) {
+        if self.writer.content.head().tickets_of(job).next().is_some() {
+            self.writer.content.edit_head(|head| {
+                for (_, ticket) in head.tickets.iter_mut().filter(|((own, _), _)| own == job) {
+                    ticket.failures = failures.take().map(Box::new);
+                }
+            });
+        }
+    }
+
     /// Admits the ticket with this row if it is queued, and wakes its job. Returns whether the entity has such a ticket.
-    pub(crate) fn admit(&mut self, kind: &str, key: &[u8], row: &Bytes) -> bool {
+    pub(crate) fn admit(
+        &mut self,
+        kind: &str,
+        key: &[u8],
+        row: &Bytes,
+        numbers: LimitNumbers,
+    ) -> bool {
         let head = self.writer.content.head();
         let mut tickets = head.tickets.iter();
         let Some((name, ticket)) = tickets.find(|(_, ticket)| ticket.row(kind, key) == row) else {
@@ -146,7 +184,7 @@ impl Steps<'_> {
                 true => self.writer.renew_job(&name.0, None),
                 false => self.writer.changes.edits.has_signal = true,
             }
-            ticket.state = TicketState::Admitted;
+            (ticket.state, ticket.declared.numbers) = (TicketState::Admitted, numbers);
             self.writer
                 .content
                 .edit_head(|head| head.tickets.insert(name, ticket));

@@ -6,6 +6,7 @@ use crate::format::record::State;
 use crate::format::steps::{
     Deadline, HANDLER, HANDLER_SIGNAL, IDLE, Source, Wait, event_wait, wait_row,
 };
+use crate::format::tickets::Failures;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
 use crate::shell::transaction::attempt::{Attempt, check_name};
@@ -239,9 +240,15 @@ impl Steps<'_> {
     }
 
     /// Ends the attempt. The job runs again when its pending wait can be decided, the first retry of a step is due, or a limit admits one.
-    pub(crate) async fn begin_waiting(&mut self, attempt: &Attempt) -> Result<(), Error> {
+    ///
+    /// The job keeps its `failures` only if a step is queued.
+    pub(crate) async fn begin_waiting(
+        &mut self,
+        attempt: &Attempt,
+        failures: Option<Failures>,
+    ) -> Result<(), Error> {
         let job = &attempt.name;
-        let can_continue = self.suspend_tickets(attempt);
+        let can_continue = self.suspend_tickets(attempt, failures);
         let (retry, pending) = attempt.update(|state| (state.first_retry(), state.end_wait(None)));
         let retry_ms = retry.as_ref().map(|(_, begun)| begun.retry_ms);
         let mut waiting = retry.map(|(name, begun)| Wait {
