@@ -17,6 +17,7 @@ from ..project import RELEASES
 from ..seeds import seed_random
 from .driver import Play, Rules, play_all
 from .generator import Api, generate
+from .history import Violation
 from .pinned import PINNED, read_pinned
 from .proxies import Faults, Proxies, software, started
 from .scenario import Json
@@ -72,7 +73,8 @@ class Runner:
         plays = dict(zip(named, self.run(list(named.values()), seed, self.rules), strict=True))
         failed = {name: play for name, play in plays.items() if play.violation}
         if not failed:
-            return Counter(event["type"] for play in plays.values() for event in play.events)
+            limited = sum(event["type"] == "try" and event["name"] in play.limited_steps for play in plays.values() for event in play.events)
+            return Counter(event["type"] for play in plays.values() for event in play.events) + Counter(limited=limited)
         for name, play in failed.items():
             print(f"{name}: {play.violation}", flush=True)
         if self.options.no_shrinking:
@@ -111,8 +113,12 @@ def main() -> None:
     expect(pinned or count, "there is no scenario to run")
     events = Counter[str]()
     for seed, scenarios in runner.batches(pinned, range(first, first + count)):
-        events += runner.check(scenarios, seed)
-    print(f"{len(pinned) + count} scenarios hold, with {events['start']} attempts, {events['try']} tries and {events['order']} orders")
+        try:
+            events += runner.check(scenarios, seed)
+        except Violation as violation:
+            raise Failed(f"{violation}, in the batch from FUNK_FIRST_SEED={seed}") from None
+    tries = f"{events['try']} tries ({events['limited']} under limits)"
+    print(f"{len(pinned) + count} scenarios hold, with {events['start']} attempts, {tries} and {events['order']} orders")
 
 
 main()

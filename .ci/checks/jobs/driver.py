@@ -3,14 +3,17 @@
 Time decides only when an order is sent. The one exception is a job that is not at rest, and has logged nothing for `patience`.
 """
 
+import itertools
 import json
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
 from .history import History, Violation, require
 from .lifecycle import Lifecycle, Phase, State
-from .scenario import DEPLOY, Json, programs
+from .limits import excesses, in_use, uses
+from .scenario import DEPLOY, Json, limited_steps, programs
 from .steps import Steps
 
 # So many scenarios play at once. Those that wait for the others do not count.
@@ -20,6 +23,9 @@ QUIET = 0.15
 # A job that logs so many events between two orders is retried without end.
 MAX_EVENTS = 600
 PRINTED_EVENTS = 150
+# In seconds: how long a try under a limit is held at most. Its job may wait for the deployment, and that for the jobs in the queue.
+MAX_LIMITED_HOLD = 0.5
+POSITIONS = itertools.count()
 
 
 class Target(Protocol):
@@ -27,6 +33,8 @@ class Target(Protocol):
 
     # Whether no attempt can be cut off, other than by an order.
     is_undisturbed: bool
+    # The time since which the wall clocks of all nodes agree, and have not stepped.
+    clocks_agree_since: float
 
     def now(self) -> float: ...
     def load(self, key: str, programs: list[Json]) -> None: ...
@@ -51,6 +59,9 @@ class Target(Protocol):
     def listed(self) -> dict[str, set[str]] | None:
         """The keys that an operator finds in the states `failed` and `unread`, if the target has that command."""
 
+    def limits(self) -> list[Json] | None:
+        """The `name` of each limit, and how many steps are `running` and `waiting`. None means that the caller must poll, and ask again."""
+
 
 @dataclass(frozen=True)
 class Rules:
@@ -72,16 +83,26 @@ class Play:
         self.violation: Violation | None = None
         self.has_deploy = any(order["do"] == DEPLOY for order in scenario["world"])
         self.awaits_deploy = False
+        self.limited_steps = limited_steps(scenario)
+        # When the held tries of these steps must continue.
+        self.hold_deadlines = dict[str, float]()
 
     def observe(self, event: Json) -> None:
         if event["type"] == "reply":
             self.ledger, self.has_reply = event["ledger"], True
             return
-        self.events.append(event)
+        self.events.append(event | {"position": next(POSITIONS)})
         if event["type"] != "order":
             self.active_at = self.target.now()
         if event["type"] == "hold":
             self.held.append(event["token"])
+            if any(each["type"] == "try" and each["token"] == event["token"] and each["name"] in self.limited_steps for each in self.events):
+                self.hold_deadlines[event["token"]] = self.target.now() + MAX_LIMITED_HOLD
+
+    def release_overdue_tries(self) -> None:
+        for token in [token for token in self.held if self.hold_deadlines.get(token, math.inf) < self.target.now()]:
+            self.held.remove(token)
+            self.target.release(token)
 
     def send(self, commands: list[str]) -> Iterator[None]:
         self.has_reply = False
@@ -143,11 +164,19 @@ class Play:
     def report(self) -> str:
         lines = []
         for at, event in list(enumerate(self.events))[:PRINTED_EVENTS]:
-            fields = {field: value for field, value in event.items() if field not in ("key", "type", "attempt")}
+            fields = {field: value for field, value in event.items() if field not in ("key", "type", "attempt", "position", "time")}
             fields |= {"operation": event["operation"]["name"]} if "operation" in event else {}
             remark = " (not committed)" * ("entry" in event and event["entry"] not in self.ledger)
             lines.append(f"{at:4} {event.get('attempt', '-'):>12} {event['type']:<9} {json.dumps(fields)}{remark}")
         return "\n".join([*lines, str(self.violation)])
+
+
+def _poll(target: Target, plays: dict[str, Play]) -> None:
+    for play in plays.values():
+        play.release_overdue_tries()
+    for event in target.poll():
+        if not plays[event["key"]].violation:
+            plays[event["key"]].observe(event)
 
 
 def _run(target: Target, plays: dict[str, Play], scripts: dict[Play, Iterator[None]]) -> None:
@@ -167,14 +196,30 @@ def _run(target: Target, plays: dict[str, Play], scripts: dict[Play, Iterator[No
                 target.send(play.key, play.scenario["kind"], ["cancel"])
         if all(play.awaits_deploy or not play.has_deploy for play in waiting + running):
             target.deploy()
-        for event in target.poll():
-            if not plays[event["key"]].violation:
-                plays[event["key"]].observe(event)
+        _poll(target, plays)
 
 
 def _await_calm(target: Target) -> Iterator[None]:
     while not target.is_deployed():
         yield
+
+
+def _check_places(target: Target, plays: dict[str, Play], rules: Rules, has_jobs: bool) -> None:
+    """Its violation belongs to no single scenario, so it is raised."""
+    if not any(play.limited_steps for play in plays.values()) or any(play.violation for play in plays.values()):
+        return
+    deadline, busy = target.now() + rules.patience, None
+    # The model may take a job for resting before its last commit, so one listing proves nothing.
+    while (statuses := target.limits()) is None or (busy := in_use(statuses, has_jobs)):
+        require(target.now() < deadline, "places", f"all jobs {'rest' if has_jobs else 'have ended'}, but these limits are in use: {busy}")
+        _poll(target, plays)
+
+
+def _check_limits(target: Target, plays: dict[str, Play]) -> None:
+    judged = (play for play in plays.values() if play.limited_steps and not play.violation)
+    all_uses = [use for play in judged for use in uses(play.key, History(play.events, play.ledger))]
+    for key, violation in excesses(all_uses, target.clocks_agree_since):
+        plays[key].violation = violation
 
 
 def play_all(target: Target, scenarios: list[Json], rules: Rules) -> list[Play]:
@@ -183,6 +228,9 @@ def play_all(target: Target, scenarios: list[Json], rules: Rules) -> list[Play]:
     ordered = sorted(plays.values(), key=lambda play: not play.has_deploy)
     _run(target, plays, {play: play.play_world() for play in ordered})
     _run(target, plays, {ordered[0]: _await_calm(target)})
+    _check_places(target, plays, rules, has_jobs=True)
     listed = target.listed()
     _run(target, plays, {play: play.wind_up(listed) for play in ordered if not play.violation})
+    _check_limits(target, plays)
+    _check_places(target, plays, rules, has_jobs=False)
     return list(plays.values())

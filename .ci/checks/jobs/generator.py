@@ -6,7 +6,7 @@ import random
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .scenario import DEPLOY, KINDS, Block, Json, comes_to_rest, operations
+from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, comes_to_rest, may_hang_for_ever, operations
 
 T = TypeVar("T")
 
@@ -15,6 +15,8 @@ SIGNALS, EVENTS = ("a", "b", "c"), ("x", "y")
 HANDLER_SIGNALS, HANDLER_EVENTS = ("u",), ("z",)
 # In seconds. The effect `delay` lies between them.
 TIMEOUTS = (0.05, 0.3)
+# Steps without a key share one. The last key needs encoding in a URL.
+KEYS = (None, "a", "ä &/")
 
 
 class Api(enum.Enum):
@@ -143,6 +145,20 @@ class Generator:
         when = self.pick({None: 3, "hold": 3, self.random.randint(0, 12): 5})
         return {} if when is None else {"when": when}
 
+    def add_limits(self, block: Block) -> None:
+        # A step that occurs twice in a program is one object.
+        steps = {each["name"]: each for each in operations(block) if each["op"] == "step"}
+        hanging = {step["name"] for race in operations(block) for step in race.get("steps", []) if may_hang_for_ever(step, race)}
+        share = self.pick({0: 1, 0.5: 2, 1: 1})
+        for name in self.some(tuple(steps), share):
+            step = steps[name]
+            step["limit"] = UNBOUNDED if name in hanging else self.pick(dict.fromkeys(LIMITS, 6) | {UNBOUNDED: 1})
+            if key := self.random.choice(KEYS):
+                step["key"] = key
+            # Tries that take no time would hardly ever overlap.
+            if "timeout" not in step and self.chance(0.7):
+                step["tries"] = [f"delay delay {plan}" for plan in step["tries"]]
+
     def scenario(self) -> Json:
         kinds = {"plain": 1, "compensated": 2} | ({"strict": 1, "complete": 3, "unmarked": 2} if self.api is Api.CURRENT else {})
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
@@ -162,6 +178,8 @@ class Generator:
         before = self.random.randint(0, count - 1)
         orders = [self.order(scenario, self.api is Api.UPGRADE and index < before) for index in range(count)]
         orders[before:before] = [{"do": DEPLOY, **self.when()}] * self.has_deploy
+        if self.api is Api.CURRENT:
+            self.add_limits(scenario["job"] + scenario.get("failed", []))
         return scenario | {"world": [{"do": ["start"]}, *orders]}
 
 

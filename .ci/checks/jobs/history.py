@@ -1,6 +1,7 @@
 """What happened to one key: the events that the interpreters have logged, in the order of real time, and the entity's ledger.
 
 Each event has a `type`. Those of a job also have the token of their `attempt`.
+The `position` orders the events of all keys, and the `time` is in seconds.
 
   order      a transaction has run the commands in `do`, with these `replies`. `has_job` is from before them
   unread     the handler of unread signals has got `value`

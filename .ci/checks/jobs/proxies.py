@@ -107,13 +107,17 @@ def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[st
     return cluster.until(f"the order {commands} for {key}", attempt)
 
 
-def listed_jobs(cluster: Cluster, *filters: str) -> list[Json]:
+def _listing(cluster: Cluster, what: str, *filters: str) -> list[Json]:
     def attempt() -> subprocess.CompletedProcess[str] | None:
-        done = cluster.attempt("state", "jobs", "--json", *filters)
+        done = cluster.attempt("state", what, "--json", *filters)
         expect(done.returncode != 2, done.stderr)
         return None if done.returncode else done
 
-    return [json.loads(line) for line in cluster.until("a listing of jobs", attempt).stdout.splitlines()]
+    return [json.loads(line) for line in cluster.until(f"a listing of {what}", attempt).stdout.splitlines()]
+
+
+def listed_jobs(cluster: Cluster, *filters: str) -> list[Json]:
+    return _listing(cluster, "jobs", *filters)
 
 
 class Faults(enum.Enum):
@@ -128,6 +132,7 @@ class Faults(enum.Enum):
 
 class Proxies:
     is_undisturbed = False
+    clocks_agree_since = 0.0
 
     def __init__(self, cluster: Cluster, second: Software, faults: Faults, has_filters: bool) -> None:
         self.cluster, self.second, self.faults, self.has_filters = cluster, second, faults, has_filters
@@ -193,3 +198,6 @@ class Proxies:
         if not self.has_filters:
             return {"failed": {job["key"] for job in listed_jobs(self.cluster)}, "unread": set()}
         return {state: {job["key"] for job in listed_jobs(self.cluster, "--state", state)} for state in ("failed", "unread")}
+
+    def limits(self) -> list[Json]:
+        return _listing(self.cluster, "limits")

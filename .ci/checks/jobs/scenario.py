@@ -11,7 +11,8 @@
 
 Each operation has `op`. With `only`, it exists in only that release of the program, 1 or 2.
 
-  step       `name`, `tries`, and the options `attempts`, `timeout`, `migrate` and `retry`: the number of the try from which the program stops retrying
+  step       `name`, `tries`, and the options `attempts`, `timeout`, `migrate` and `retry`: the number of the try from which the program stops retrying.
+             It may also have a `limit`, which is a name in LIMITS, and a `key` for that
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
   sleep      `name` and `timeout`
@@ -45,6 +46,16 @@ Block = list[Json]
 RELEASES = (1, 2)
 WAITS = ("sleep", "wait", "event", "race")
 DEPLOY = ["deploy"]
+# What `migrate` appends to a result, before the version that it was given.
+MIGRATED = "<"
+UNBOUNDED = "unbounded"
+# All jobs of a cluster share these. A rate is a count, and a period in seconds.
+LIMITS: dict[str, Json] = {
+    "single": {"concurrency": 1},
+    "tenants": {"concurrency": 2, "per_key": 1},
+    "paced": {"per_key": 2, "rate": (2, 1.0)},
+    UNBOUNDED: {},
+}
 
 
 @dataclass(frozen=True)
@@ -72,16 +83,24 @@ def operations(block: Block) -> Iterator[Json]:
             yield from operations(inner)
 
 
+def limited_steps(scenario: Json) -> set[str]:
+    return {operation["name"] for operation in operations(scenario["job"] + scenario.get("failed", [])) if "limit" in operation}
+
+
+def may_hang_for_ever(step: Json, race: Json) -> bool:
+    return "timeout" not in step and "timeout" not in race and any(plan.endswith("hang") for plan in step["tries"])
+
+
 def _in_release(value: Any, release: int) -> Any:
     if isinstance(value, dict):
-        return {field: _in_release(inner, release) for field, inner in value.items()}
+        return {field: {"name": inner, **LIMITS[inner]} if field == "limit" else _in_release(inner, release) for field, inner in value.items()}
     if isinstance(value, list):
         return [_in_release(item, release) for item in value if not isinstance(item, dict) or item.get("only", release) == release]
     return value
 
 
 def programs(scenario: Json) -> list[Json]:
-    """What an interpreter runs in each release."""
+    """What an interpreter runs in each release. There a `limit` has its `name` and its numbers."""
     steps = sorted({operation["name"] for operation in operations(scenario["job"]) if operation["op"] == "step"})
     program = {"attempts": None, "failed": [], "keeps": False, **scenario, "world": None, "steps": steps}
     return [_in_release(program, release) for release in RELEASES]
@@ -106,6 +125,9 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
             case "sleep":
                 return "timeout" in operation
             case "race":
+                # Such a try would keep its place from all other jobs.
+                if any(step.get("limit", UNBOUNDED) != UNBOUNDED and may_hang_for_ever(step, operation) for step in operation.get("steps", [])):
+                    return False
                 has_source = any(operation.get(field) for field in ("signals", "events", "steps"))
                 return has_source and all(_step_ends(step, True, is_caught, has_limit, may_fail) for step in operation.get("steps", []))
             case "catch":

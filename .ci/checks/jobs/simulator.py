@@ -14,6 +14,8 @@ from .scenario import Json
 
 # Planned moves of all shards, while the first steps run.
 MOVES = "; ".join(f"move n{number % 3 + 1} at {100 + 900 * number}ms for 400ms" for number in range(5))
+# In seconds. A smaller change of the wall clock is a rounding error.
+MIN_CLOCK_STEP = 0.0005
 
 
 class Simulator(ExitStack):
@@ -26,8 +28,11 @@ class Simulator(ExitStack):
         command = [str(program), str(seed), *[MOVES] * is_undisturbed]
         self.process = self.enter_context(subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.errors, text=True))
         self.callback(self.process.kill)
-        self.commands = list[Json]()
+        self.commands = list[Json | str]()
         self.seconds, self.is_healed = 0.0, False
+        self.clocks_agree_since = self.wall_offset = 0.0
+        self.is_listing = False
+        self.listing: list[Json] | None = None
 
     def now(self) -> float:
         return self.seconds
@@ -51,7 +56,17 @@ class Simulator(ExitStack):
             raise Failed("the simulation has ended early")
         response = json.loads(line)
         self.seconds, self.is_healed = response["seconds"], response["is_healed"]
-        return list(response["events"])
+        # When the faults end, all wall clocks step to the one that is furthest ahead.
+        if response["wall"] - self.seconds > self.wall_offset + MIN_CLOCK_STEP:
+            self.clocks_agree_since = self.seconds if self.wall_offset else 0.0
+            self.wall_offset = response["wall"] - self.seconds
+        events = []
+        for event in response["events"]:
+            if event["type"] == "limits":
+                self.is_listing, self.listing = False, event["limits"]
+            else:
+                events.append(event | {"time": self.seconds})
+        return events
 
     def finish(self) -> None:
         """Ends the simulation, which fails if a node has panicked."""
@@ -70,3 +85,10 @@ class Simulator(ExitStack):
 
     def listed(self) -> None:
         return None
+
+    def limits(self) -> list[Json] | None:
+        listing, self.listing = self.listing, None
+        if listing is None and not self.is_listing:
+            self.is_listing = True
+            self.commands.append("list_limits")
+        return listing

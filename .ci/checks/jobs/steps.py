@@ -6,11 +6,8 @@ An attempt that has been replaced may log its events late. So a fact binds only 
 from collections import defaultdict
 from itertools import combinations
 
-from .history import Call, History, Try, require
-from .scenario import KINDS, Json
-
-# What `migrate` appends to a result, before the version that it was given.
-MIGRATED = "<"
+from .history import Attempt, Call, History, Try, require
+from .scenario import KINDS, MIGRATED, Json
 
 
 class Steps:
@@ -182,7 +179,7 @@ class Steps:
                 require(numbers[earlier] < numbers[later], "tries", f"{later} has not got a higher number than {earlier}")
             elif earlier.at < later.call.at:
                 require(numbers[earlier] <= numbers[later], "tries", f"{later} has a lower number than {earlier}")
-                is_cut = earlier.call.operation["op"] == "race" or self._resumes_before(later)
+                is_cut = earlier.call.operation["op"] == "race" or self._resumes_before(later) or _has_ended_hanging(earlier.call.attempt)
                 require(not is_undisturbed or is_cut or numbers[earlier] < numbers[later], "tries", f"{later} repeats {earlier} without a crash")
         for each in tries:
             failed = [numbers[other] for other in tries if other.how in ("throw", "give_up") or other.has_read]
@@ -200,6 +197,11 @@ class Steps:
 def _limit(step: Json) -> int:
     """The number of the try whose error the job sees first."""
     return int(min(step.get("attempts", 1), step.get("retry", step.get("attempts", 1))))
+
+
+def _has_ended_hanging(attempt: Attempt) -> bool:
+    """W17: a planned move cuts such an attempt off after its grace. That loses the errors which it has not stored yet (W6)."""
+    return any(not call.outcome and each.how == "hang" for call in attempt.calls for each in call.tries)
 
 
 def _use(call: Call) -> tuple[str | None, str, int]:

@@ -28,7 +28,7 @@ class Declined extends Error {
 }
 
 function note(flow, type, fields) {
-  writeSync(log, `\n${JSON.stringify({ key: flow.key, type, ...fields }, (_, value) => value ?? null)}\n`);
+  writeSync(log, `\n${JSON.stringify({ key: flow.key, type, time: Date.now() / 1000, ...fields }, (_, value) => value ?? null)}\n`);
 }
 
 /** Logs an event, and appends it to the ledger. */
@@ -54,6 +54,11 @@ function countRun(...names) {
 
 const programOf = (flow) => JSON.parse(readFileSync(`${FOLDER}/${flow.key}.json`, 'utf8'))[RELEASE - 1];
 const policy = (attempts) => ({ backoff: BACKOFF, maxBackoff: MAX_BACKOFF, ...(attempts && { attempts }) });
+
+function limitOf({ name, concurrency, per_key: perKey, rate }, key) {
+  const limit = new funk.Limit(name, { concurrency, perKey, rate });
+  return key ? limit.key(key) : limit;
+}
 
 function describe(error) {
   let text = error instanceof Declined || error instanceof GiveUp ? error.message : inspect(error);
@@ -159,11 +164,12 @@ class Attempt {
     return job.race(name, { signals, events, steps: Object.fromEntries(steps), timeout });
   }
 
-  options({ attempts, timeout, retry, migrate }) {
+  options({ attempts, timeout, retry, migrate, limit, key }) {
     return {
       ...(attempts && policy(attempts)),
       ...(timeout && { timeout }),
       ...(retry && { retry: (_, number) => number < retry && BACKOFF }),
+      ...(limit && { limit: limitOf(limit, key) }),
       ...(IS_CURRENT && migrate && { migrate: (version, old) => `${old}<${version}` }),
     };
   }

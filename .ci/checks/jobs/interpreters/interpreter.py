@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import os
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -34,7 +35,7 @@ class Declined(Exception):
 
 
 def note(flow: AsyncEntity, sort: str, **fields: object) -> None:
-    os.write(log, f"\n{json.dumps({'key': flow.key, 'type': sort, **fields})}\n".encode())
+    os.write(log, f"\n{json.dumps({'key': flow.key, 'type': sort, 'time': time.time(), **fields})}\n".encode())
 
 
 def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: object) -> str:
@@ -64,6 +65,11 @@ def program_of(flow: AsyncEntity) -> Json:
 
 def policy(attempts: int | None) -> Json:
     return {"backoff": BACKOFF, "max_backoff": MAX_BACKOFF} | ({"attempts": attempts} if attempts else {})
+
+
+def limit_of(fields: Json, key: str | None) -> object:
+    limit = funk_cluster.Limit(**fields | ({"rate": tuple(fields["rate"])} if "rate" in fields else {}))
+    return limit.key(key) if key else limit
 
 
 def describe(error: Exception) -> Json:
@@ -165,6 +171,8 @@ class Attempt:
         options = policy(step["attempts"]) if "attempts" in step else {}
         options |= {"timeout": step["timeout"]} if "timeout" in step else {}
         options |= {"retry": lambda _, number: number < step["retry"] and BACKOFF} if "retry" in step else {}
+        if "limit" in step:
+            options["limit"] = limit_of(step["limit"], step.get("key"))
         return options | ({"migrate": lambda version, old: f"{old}<{version}"} if IS_CURRENT and "migrate" in step else {})
 
     def restart(self) -> str:
