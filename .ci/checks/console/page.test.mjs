@@ -83,6 +83,14 @@ use('a console that only reads offers the command in place of a change', setting
   assert.equal((await runShown(page.locator('main'))).trim().split('\n').length, 50);
 });
 
+use('a change is refused if it names another failure or another list than the page has shown', settings.writer, async (page) => {
+  await follow(page, '50 jobs have failed');
+  await press(page, 'Discard all…');
+  await sees(page, 'dialog', 'Discard 50 jobs');
+  assert.equal(await callApi(settings.writer, 'POST', '/api/plan/continue?id=0&rate=100'), 409);
+  assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=discard-kept-job&job=fulfil&failed_ms=1`), 409);
+});
+
 use('the keyboard finds an order that waits, and the page says until when', settings.reader, async (page) => {
   await settled(page);
   await page.keyboard.press('/');

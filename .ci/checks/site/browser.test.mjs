@@ -28,7 +28,6 @@ const SEARCHES = {
   'cron': 'building/entities',
   'websocket': 'building/rooms',
   'kubernetes': 'operating/production',
-  'web ui': 'operating/console',
   'backup': 'operating/backups',
   'temporal': 'learning/coming-from-other-systems',
 };

@@ -54,7 +54,7 @@ function buttons(limit) {
 
 function allowance({ concurrency, per_key: perKey, rate }) {
   const parts = [concurrency && `${number(concurrency)} at once`, perKey && `${number(perKey)} for each key`, rate && `${number(rate.count)} in ${exactDuration(rate.period_ms)}`];
-  return parts.filter(Boolean).join(', ');
+  return concurrency === 0 ? 'no step' : parts.filter(Boolean).join(', ');
 }
 
 function row(limit) {

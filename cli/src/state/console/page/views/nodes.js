@@ -43,9 +43,9 @@ function devRow(node) {
 
 /** They come from `funk dev` itself, so they are current even while no node runs. */
 export function devNodes() {
-  const fault = ({ at_ms: ms, action, node }) => h('li', h('small', `${(ms / 1000).toFixed(1)} s`), ` ${action} ${node}`);
+  const fault = ({ at_ms: ms, action, node }) => h('li', `${action} ${node} `, h('small', `${(ms / 1000).toFixed(1)} s after the start`));
   const draw = ({ nodes: all, timeline, url }) => [
-    note('Your program is at ', h('a', { href: url, target: '_blank' }, url), '. Kill a node to see that it keeps its state.'),
+    note('Your program is at ', h('a', { href: url, target: '_blank' }, url), '. Kill a node to see that no state is lost.'),
     table(['Node', 'State', 'Role', 'Shards#', ''], all.map(devRow)),
     timeline.length > 0 && [h('h3', 'Recent faults and restarts'), h('ol.plain', { id: 'faults' }, timeline.slice(-SHOWN_FAULTS).reverse().map(fault))],
   ];

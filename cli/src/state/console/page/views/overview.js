@@ -69,7 +69,7 @@ function jobCard(source, state, predicates, condition) {
     isSevere: state === 'failed',
     title: `${isPartial ? 'At least ' : ''}${count(jobs.length, 'job')} ${predicates[Number(jobs.length > 1)]}`,
     link: href('jobs', { state }),
-    age: Number.isFinite(since) ? ['the first ', when(since)] : (seenFor(condition) ?? `up to ${count(Math.max(...jobs.map((job) => job.failures)), 'failure')} so far`),
+    age: Number.isFinite(since) ? ['the first ', when(since)] : (seenFor(condition) ?? `${jobs.length > 1 ? 'up to ' : ''}${count(Math.max(...jobs.map((job) => job.failures)), 'failure')} so far`),
     details: [
       groups.slice(0, SHOWN_GROUPS).map((group) => groupSummary(group, isPartial)),
       groups.length > SHOWN_GROUPS && note(`And ${count(groups.length - SHOWN_GROUPS, 'further group')}.`),
