@@ -89,6 +89,15 @@ use('a change is refused if it names another failure or another list than the pa
   await sees(page, 'dialog', 'Discard 50 jobs');
   assert.equal(await callApi(settings.writer, 'POST', '/api/plan/continue?id=0&rate=100'), 409);
   assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=discard-kept-job&job=fulfil&failed_ms=1`), 409);
+  const planned = page.waitForResponse('**/api/plan');
+  // As if all jobs but two had failed after the page was read.
+  await page.route('**/api/plan', (route) => {
+    const [repair, filter, keys] = route.request().postDataJSON();
+    return route.continue({ postData: JSON.stringify([repair, filter, keys.slice(0, 2)]) });
+  });
+  await page.keyboard.press('Escape');
+  await press(page, 'Discard all…');
+  assert.equal((await (await planned).json()).count, 2);
 });
 
 use('the keyboard finds an order that waits, and the page says until when', settings.reader, async (page) => {

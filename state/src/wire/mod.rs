@@ -249,6 +249,10 @@ pub(crate) const WITH_SECTIONS: u8 = 2;
 
 /// What operators do with rows and messages. The strings are kinds. Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "it exists only while it is encoded or served"
+)]
 pub(crate) enum Inspect {
     /// The first stored rows of a range, and the rest of the range.
     Scan(std::ops::Range<Bytes>),

@@ -1,5 +1,6 @@
 //! The changes that the page can make: to one entity, to a limit, and to all jobs that match a filter.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,9 @@ use crate::state::shards::Shards;
 const SHOWN_JOBS: usize = 1_000;
 /// After a longer pause, too many of a plan's jobs may be in another state.
 const PLAN_LIFETIME: Duration = Duration::from_secs(300);
+
+/// The fields `key` and `key_hex` of a job.
+type Key = (Option<String>, Option<String>);
 
 /// The jobs that an operator has been asked about. Only these are changed, whatever matches the filter later.
 pub(super) struct Plan {
@@ -116,15 +120,23 @@ pub(super) async fn unset_limit(
 }
 
 /// Lists the jobs for a repair and a filter, as a dry run does, and keeps them in place of any earlier plan.
+///
+/// A filter cannot tell all groups of the page apart, so the request may also name the keys of a group.
 pub(super) async fn plan(State(session): State<Arc<Session>>, body: Bytes) -> Reply {
-    let (repair, filter): (Repair, Filter) =
+    let (repair, filter, keys): (Repair, Filter, Option<BTreeSet<Key>>) =
         serde_json::from_slice(&body).map_err(Rejection::invalid)?;
     let checked = repair.check(filter.state());
     checked.map_err(|failure| Rejection::invalid(failure.message))?;
     let (entities, count) = session.connect().await?;
     let entities = &entities;
     let selected = filter.select(Shards { entities, count });
-    let jobs: Vec<Job> = selected.try_collect().await?;
+    let mut jobs: Vec<Job> = selected.try_collect().await?;
+    if let Some(keys) = keys {
+        jobs.retain(|job| {
+            let (entity, _) = job.subject();
+            keys.contains(&(entity.key.clone(), entity.key_hex.clone()))
+        });
+    }
     let (id, shown) = (rand::random(), &jobs[..jobs.len().min(SHOWN_JOBS)]);
     let response = respond(&json!({"id": id, "count": jobs.len(), "items": shown}));
     session.memory().plan = Some(Plan {

@@ -56,12 +56,13 @@ function preview(plan) {
 }
 
 /** Lists the jobs that match, asks, and then changes exactly those. */
-async function repairAll(how, filter) {
-  const { draw, isOpen } = openDialog(`${how.label} all jobs that match?`, how.isDestructive);
+async function repairAll(how, filter, members) {
+  const { draw, isOpen } = openDialog(`${how.label} all jobs ${members ? 'of this group' : 'that match'}?`, how.isDestructive);
   let rate = DEFAULT_RATE;
   const flags = () => ({ ...filter, compensate: how === COMPENSATE, rate: rate !== DEFAULT_RATE && rate });
   const show = (body, further) => draw({ body, command: stateCommand(subcommand(how), [], flags()), ...further });
-  if (!mayChange()) return show(h('p', how.effect));
+  const caution = note('The command selects by a part of the error, in any step. Add --dry-run to see its jobs first.');
+  if (!mayChange()) return show([h('p', how.effect), caution]);
 
   async function confirm(plan) {
     let [changed, skipped, left] = [0, 0, plan.count];
@@ -88,16 +89,16 @@ async function repairAll(how, filter) {
       rate = values.rate;
       question(plan);
     };
-    show([preview(plan), h('p', how.effect), rateField], { label: `${how.label} ${count(plan.count, 'job')}`, confirm: () => confirm(plan), onchange });
+    show([preview(plan), h('p', how.effect), rateField, members && caution], { label: `${how.label} ${count(plan.count, 'job')}`, confirm: () => confirm(plan), onchange });
   }
 
   show(h('p.loading', 'Listing the jobs that match…'));
   const listed = (plan) => (plan.count ? question(plan) : show(h('p', 'No job matches any more.')));
-  return post('api/plan', {}, [how.repair, filter]).then(listed, (error) => show([], { error }));
+  return post('api/plan', {}, [how.repair, filter, members?.map(({ key, key_hex }) => [key, key_hex]) ?? null]).then(listed, (error) => show([], { error }));
 }
 
-/** `filter` must have a state. */
-export function bulkButtons(filter, suffix) {
-  const buttonFor = (how) => button(`${how.label} ${suffix}…`, () => repairAll(how, filter), how === RESUME ? 'primary' : '');
+/** `filter` must have a state. With `members`, no job of another entity is changed. */
+export function bulkButtons(filter, suffix, members) {
+  const buttonFor = (how) => button(`${how.label} ${suffix}…`, () => repairAll(how, filter, members), how === RESUME ? 'primary' : '');
   return h('div.buttons', repairsFor(filter.state).map(buttonFor));
 }

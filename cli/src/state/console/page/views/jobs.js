@@ -65,9 +65,10 @@ function groupCard(group, { groups, given, parameters, partialStates }) {
   // The group has only the jobs that match the reader's filter, and so must its repair.
   const filter = { ...group.filter, limit: given.limit ?? group.filter.limit };
   if (given.error && !filter.error?.includes(given.error)) filter.error = given.error;
-  // A filter cannot tell all groups apart, such as jobs that wait for different signals.
-  const isExact = jobs.length > 1 && !groups.some((other) => other !== group && other.jobs.some((job) => matches(job, filter)));
-  const head = h('div.head', groupSummary(group, partialStates.includes(filter.state)), isExact && bulkButtons(filter, 'all'));
+  // Only the filter reaches the jobs that were not read. But it cannot tell all groups apart, such as jobs that fail alike in different steps.
+  const isPartial = partialStates.includes(filter.state);
+  const usesFilter = isPartial && !groups.some((other) => other !== group && other.jobs.some((job) => matches(job, filter)));
+  const head = h('div.head', groupSummary(group, isPartial), jobs.length > 1 && bulkButtons(filter, 'all', usesFilter ? undefined : jobs));
   return h('article.card', { 'data-key': id }, head, rowsOf(group, parameters));
 }
 
