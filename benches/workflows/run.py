@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from systems import Cluster, Command, Failed, System, node, python, running_dbos, running_funk, running_restate
+from systems import Cluster, Command, Failed, System, node, python, running_dbos, running_funk, running_restate, until
 
 IN_FLIGHT = 64
 STEPS = 5
@@ -33,7 +33,9 @@ QUEUED_JOBS, JOBS_PER_ENTITY = 100_000, 10
 PROBES = 15
 # In seconds: for how long the writes of a cluster without work are counted.
 IDLE_TIME = 5
-RECORDS, SUSPENSIONS = "funk_entities_commit_records_sum", "funk_entities_job_waits_total"
+# In seconds. The count of a long queue may be a minute old.
+COUNT_TIMEOUT = 120
+RECORDS, SUSPENSIONS, RESULTS = "funk_entities_commit_records_sum", "funk_entities_job_waits_total", "funk_entities_job_steps_total"
 KEYS = itertools.count()
 
 
@@ -258,14 +260,15 @@ def backlog(funk: Path, jobs: int, is_quick: bool) -> Iterator[Row]:
         begun = time.monotonic()
         asyncio.run(fill_queue(system, jobs))
         print(f"{jobs:,} jobs were queued in {time.monotonic() - begun:.0f} s", file=sys.stderr)
-        expect("the number of queued steps", queued_steps(system), jobs)
+        until(f"{jobs} queued steps", lambda: queued_steps(system) == jobs, COUNT_TIMEOUT, interval=1)
         expect("whether any write was counted", metric(system, RECORDS) > 0, True)
         full = idle_use(system, is_quick)
         yield row("wait", asyncio.run(probe(system)), f"the full queue: {full}; the empty one: {empty}")
+        before = metric(system, RESULTS)
         for port in system.programs:
             system.ask(port, "POST", "/open")
-        times, left = asyncio.run(probe(system)), queued_steps(system)
-        yield row("take their turns", times, f"{jobs - left:,} of them ran meanwhile")
+        times = asyncio.run(probe(system))
+        yield row("take their turns", times, f"{metric(system, RESULTS) - before - PROBES:,} of them ran meanwhile")
 
 
 Options = argparse.Namespace

@@ -16,11 +16,11 @@ from checks.client import Response, request  # noqa: E402
 from checks.cluster import Cluster  # noqa: E402
 from checks.commands import Failed, expect, output  # noqa: E402
 from checks.postgresql import start_postgresql  # noqa: E402
-from checks.processes import Command, Processes  # noqa: E402
+from checks.processes import Command, Processes, until  # noqa: E402
 from checks.project import ROOT, TARGET  # noqa: E402
 from checks.tools import node_packages, python_packages  # noqa: E402
 
-__all__ = ["Cluster", "Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate"]
+__all__ = ["Cluster", "Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate", "until"]
 
 TOOLS = TARGET / "bench-workflows"
 NODES = 3

@@ -90,7 +90,7 @@ mod tests {
             let read = |ShardId(shard), within: String| {
                 calls.set(calls.get() + 1);
                 let (first, length) = (within.parse().unwrap_or(0), length_of(shard));
-                let items = (first..length.min(first + 2)).map(|item| (shard, item));
+                let items = (first..length.min(first + 2)).map(move |item| (shard, item));
                 let next = (first + 2 < length).then(|| (first + 2).to_string());
                 async move {
                     tokio::time::sleep(latency).await;
