@@ -39,7 +39,7 @@ pub(crate) enum Action {
         branches: Vec<Vec<Operation>>,
     },
     #[serde(untagged)]
-    Call(Call),
+    Call(Box<Call>),
 }
 
 /// An operation that calls one method of the job.
