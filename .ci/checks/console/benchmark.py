@@ -15,6 +15,7 @@ SHARDS = 1024
 # In seconds.
 SEEDING_TIMEOUT = 3600
 MAX_SECONDS, MAX_PERCENT = 1, 1
+WAITS = "funk_entities_job_waits_total"
 
 
 def lines(entities: int, jobs: int) -> Iterator[dict[str, object]]:
@@ -31,7 +32,8 @@ def seed(shop: Shop, entities: int, jobs: int) -> None:
     shop.ask("state", "import", path)
     path.unlink()
     print(f"imported {entities} entities", flush=True)
-    until("all jobs to wait", lambda: not shop.ask("state", "jobs", "--state", "running"), SEEDING_TIMEOUT, interval=10)
+    # Listing so many jobs again and again would compete with them.
+    until("all jobs to wait", lambda: sum(node.metric(WAITS) for node in shop.nodes) >= jobs, SEEDING_TIMEOUT, interval=2)
     print(f"{jobs} jobs wait", flush=True)
 
 
