@@ -36,6 +36,10 @@ use functions::{Function, Functions};
 use pool::{Parameter, Pool};
 use settings::Settings;
 
+/// Follows the name of what is missing in an error.
+const VANISHED: &str =
+    "has vanished, or this is another database; correct the URL or restore the database";
+
 /// How long a claim or commit waits before it looks for a suspended session in its way.
 const UNBLOCK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -18,7 +18,7 @@ use tokio_postgres::{AsyncMessage, Client, Row};
 
 use super::cancel::Canceller;
 use super::connect::{Connection, Connector};
-use super::describe;
+use super::{VANISHED, describe};
 use crate::store::StoreError;
 
 /// For a claim, a commit, three loads and a scan, and for `UNBLOCK` or an export beside them.
@@ -139,7 +139,14 @@ impl Pool {
         let result = self.run(checkout.client(), sql, parameters).await;
         // After an error the server may have become a read-only replica, and a late cancel request could hit the next statement.
         checkout.is_reusable = result.is_ok();
-        result.map_err(|error| StoreError::Unknown(describe(&error)))
+        result.map_err(|error| {
+            // The warning about an outage quotes whichever request has failed last, so each must name the remedy.
+            let hint = match error.code() {
+                Some(&SqlState::UNDEFINED_TABLE) => format!("; the table {VANISHED}"),
+                _ => String::new(),
+            };
+            StoreError::Unknown(describe(&error) + &hint)
+        })
     }
 
     async fn run(

@@ -3,7 +3,7 @@
 use tokio_postgres::types::Type;
 
 use super::pool::Parameter;
-use super::{PostgresStore, column, expand, quoted};
+use super::{PostgresStore, VANISHED, column, expand, quoted};
 use crate::store::StoreError;
 use crate::store::other_cluster;
 
@@ -42,8 +42,7 @@ const RECORD_CLUSTER: &str = "
 
 fn vanished(what: &str) -> StoreError {
     StoreError::NotApplied(format!(
-        "PostgreSQL: {what} has vanished, or this is another database; correct the URL or restore the database. Or drop funk's other tables, and \
-         run `funk state restore`, or `funk state use-store` to start without state"
+        "PostgreSQL: {what} {VANISHED}. Or drop funk's other tables, and run `funk state restore`, or `funk state use-store` to start without state"
     ))
 }
 

@@ -133,7 +133,7 @@ async fn the_primary_is_found_behind_a_host_that_hangs_for_longer_than_a_request
                 .await
                 .unwrap_err()
                 .to_string()
-                .contains("does not exist")
+                .contains("does not exist; the table has vanished")
         );
     }
     assert!(hung.accept().is_err());
