@@ -5,7 +5,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
 use super::test_dir::TestDir;
@@ -47,9 +48,15 @@ pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
 pub struct Running(pub Child);
 
 impl Running {
+    /// After SIGSTOP it returns when all threads have stopped. Until then, some could still serve a request.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal)
+        let pid = Pid::from_child(&self.0);
+        kill_process(pid, signal)
             .unwrap_or_else(|error| panic!("cannot send {signal:?} to {}: {error}", self.0.id()));
+        if signal == Signal::STOP {
+            let events = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            retry_on_intr(|| waitid(WaitId::Pid(pid), events)).expect("the process is a child");
+        }
     }
 
     fn kill(&mut self) {
