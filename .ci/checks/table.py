@@ -292,7 +292,7 @@ FULL = [
         "scripts",
         "the workflows for GitHub with actionlint; the shell scripts and the commands of this table with shellcheck",
         """actionlint .github/workflows/*.yml
-        shellcheck .ci/{book,full,run,rustc-with-mutants} cli/profiled fuzz/run
+        shellcheck .ci/{full,run,rustc-with-mutants} cli/profiled fuzz/run
         .ci/tool runner.shellcheck""",
         load=Load.PROCESSOR, paths=(".github", "cli/profiled", "fuzz/run"), scans=(".ci/*",), tools=("actionlint", "shellcheck"),
     ),
