@@ -14,6 +14,8 @@
 //! | `health` | probes the program |
 //! | `hooks` | notifies the program of the shards that it gains and loses |
 //! | `gateway` | a proxy without a program, which has only `front` and `routing` |
+// Proving that the futures of requests are `Send` exceeds the default. An incremental build then crashes the compiler.
+#![recursion_limit = "256"]
 #![allow(
     clippy::disallowed_methods,
     reason = "the proxy talks to real processes and is never simulated, so it uses the machine's own clock and tasks"
