@@ -191,6 +191,7 @@ tests:
   - name: of three queues of limits, one grows, one drains, and one is served quickly
     interval: 1m
     input_series:
+      - { series: 'funk_ready{job="shop"}', values: 1x40 }
       - { series: 'funk_entities_limit_waiting{job="shop",limit="grows"}', values: 0+10x40 }
       - { series: 'funk_entities_limit_wait_seconds{job="shop",limit="grows"}', values: 0+60x40 }
       - { series: 'funk_entities_limit_waiting{job="shop",limit="drains"}', values: 500-10x40 }
