@@ -30,7 +30,12 @@ impl Steps<'_> {
             return Ok(*source == Source::Signal(wait.name.clone()));
         }
         let deadline: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
-        Ok(deadline.is_some_and(|deadline| deadline.sources.contains(source)))
+        let is_listed = deadline.is_some_and(|deadline| deadline.sources.contains(source));
+        match source {
+            // A race can list a signal whose own wait has timed out, but can never get it.
+            Source::Signal(name) if is_listed => Ok(!self.is_decided(job, name).await?),
+            _ => Ok(is_listed),
+        }
     }
 
     /// Whether the job has consumed a signal of this name, or its wait has timed out.
