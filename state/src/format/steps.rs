@@ -1,6 +1,6 @@
 //! What is stored of a job beside its name: "Stored format" in `docs/internals/steps.md`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -188,7 +188,8 @@ pub enum IfUnread {
 /// The job starts anew if it returns without reading one of these events (rule W15).
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Restart {
-    pub(crate) events: BTreeSet<String>,
+    /// The number of the last such event of each name. A job takes them in order, so it has read all if it has read that one.
+    pub(crate) events: BTreeMap<String, u64>,
     pub(crate) policy: Option<RetryPolicy>,
 }
 
@@ -208,8 +209,12 @@ impl Mailbox {
         self.rows(job) + &prefix(source.label(), source.name())
     }
 
+    pub(crate) fn item(&self, job: &str, source: &Source, number: u64) -> String {
+        format!("{}{number:016x}", self.rows_of(job, source))
+    }
+
     pub(crate) fn next_item(&self, job: &str, source: &Source) -> String {
-        format!("{}{:016x}", self.rows_of(job, source), self.next)
+        self.item(job, source, self.next)
     }
 }
 
@@ -462,7 +467,7 @@ mod tests {
         let mailbox = Mailbox {
             if_unread: Some(IfUnread::HandBack),
             restart: Some(Restart {
-                events: ["e".to_owned()].into(),
+                events: [("e".to_owned(), 2)].into(),
                 policy: None,
             }),
             ..Mailbox::default()
@@ -478,7 +483,7 @@ mod tests {
         assert_eq!(
             serde_json::to_string(&(successor, IfUnread::Report, begun)).unwrap(),
             concat!(
-                r#"[{"policy":null,"mailbox":{"id":"","next":0,"len":0,"if_unread":"hand_back","restart":{"events":["e"],"policy":null}}},"#,
+                r#"[{"policy":null,"mailbox":{"id":"","next":0,"len":0,"if_unread":"hand_back","restart":{"events":{"e":2},"policy":null}}},"#,
                 r#""report",{"failures":0,"retry_ms":0,"error":null,"tries":2}]"#
             )
         );

@@ -3,8 +3,8 @@
 use super::{FEATURE, Steps, json, text};
 use crate::engine::jobs::lifecycle::{Action, Order, Phase};
 use crate::format::steps::{
-    EXHAUSTED, FAILURE, KEEP, Mailbox, Source, Successor, failure_row, mailbox_row, result_row,
-    successor_row,
+    EXHAUSTED, FAILURE, KEEP, Mailbox, SHARED_MAP, Source, Successor, failure_row, mailbox_row,
+    result_row, successor_row,
 };
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
@@ -83,11 +83,14 @@ impl Steps<'_> {
     async fn end_own(&mut self, job: &str, phase: Phase) -> Result<(), Error> {
         let is_running = phase == Phase::Running;
         let keeps_steps = !is_running && self.get(job, KEEP).await?.is_some();
-        let mailbox = self.view().mailbox(job).await?;
-        let restart = mailbox.and_then(|mailbox| mailbox.restart);
+        let mut mailbox = self.view().mailbox(job).await?.unwrap_or_default();
+        let restart = mailbox.restart.take();
         let restart = restart.filter(|_| is_running).unwrap_or_default();
-        let late = Vec::from_iter(restart.events.into_iter().map(Source::Event));
-        let has_late_event = self.view().first_unread(job, &late).await?.is_some();
+        let mut has_late_event = false;
+        for (name, number) in restart.events {
+            let item = mailbox.item(job, &Source::Event(name), number);
+            has_late_event |= self.view().one_row(SHARED_MAP, &item).await?.is_some();
+        }
         let order = Order::OwnEnd {
             keeps_steps,
             has_late_event,

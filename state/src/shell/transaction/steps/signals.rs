@@ -172,7 +172,7 @@ impl Steps<'_> {
             && self.get(job, &[IDLE, name].concat()).await?.is_some()
         {
             let restart = mailbox.restart.get_or_insert_default();
-            restart.events.insert(name.clone());
+            restart.events.insert(name.clone(), mailbox.next - 1);
             restart.policy = *policy;
         }
         Ok(())
