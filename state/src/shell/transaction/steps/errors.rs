@@ -5,7 +5,7 @@ use super::{Steps, json, parse};
 use crate::engine::jobs::tries::Plan;
 use crate::format::record::State;
 use crate::format::steps::{
-    BEGUN, Begun, FINAL, StoredError, VERSION, begun_row, error_row, map_of,
+    BEGUN, Begun, FINAL, HANDLER, StoredError, VERSION, begun_row, error_row, map_of, step_row,
 };
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
@@ -58,7 +58,10 @@ impl Steps<'_> {
             let row = error_row(&step, number);
             match self.get(job, &row).await? {
                 Some(_) => attempt.update(|state| state.errors.note_stored(step, number)),
-                None => self.put_own(attempt, &row, json(&error))?,
+                None => {
+                    self.note_failed_update(attempt, &step).await?;
+                    self.put_own(attempt, &row, json(&error))?
+                }
             }
         }
         self.store_counts(attempt).await
@@ -75,6 +78,7 @@ impl Steps<'_> {
             }
             match mark {
                 Some(begun) if begun.tries < tries => {
+                    self.note_failed_update(attempt, &step).await?;
                     self.put_own(attempt, &row, json(&Begun { tries, ..begun }))?
                 }
                 _ => attempt.update(|state| state.errors.note_counted(&step, tries)),
@@ -85,6 +89,18 @@ impl Steps<'_> {
                 Some(_) => attempt.update(|state| state.unstored_version = None),
                 None => self.put(job, VERSION, json(&version))?,
             }
+        }
+        Ok(())
+    }
+
+    /// Call this before a row of a failed step is stored. An update that fails is rolled back with its beginning, which has noted it as the handler's (rule W14).
+    async fn note_failed_update(&mut self, attempt: &Attempt, step: &str) -> Result<(), Error> {
+        let job = &attempt.name;
+        if attempt.failure.is_some()
+            && self.get(job, &begun_row(step)).await?.is_none()
+            && self.get(job, &step_row(step)).await?.is_none()
+        {
+            self.note_handlers(attempt, HANDLER, step)?;
         }
         Ok(())
     }
