@@ -19,6 +19,8 @@ from . import python, typescript
 
 # The release pins other packages, which would replace those of today's tests in a shared folder.
 TOOLS = TARGET / "released-sdks"
+# This case expects an error for an `update_once` inside a step. Each try now has its own transaction, so that works (rule W13).
+LIFTED_ERROR = "tests/test_steps.py::test_a_job_that_fails_for_good_leaves_no_half_step_and_tells_why[flask-overlap-"
 
 
 def export_mixed(tree: Path) -> None:
@@ -30,12 +32,12 @@ def export_mixed(tree: Path) -> None:
     copy_into(tree / "sdk/typescript", [typescript.SOURCE / f"{name}.json" for name in ("package", "package-lock", "tsconfig")])
 
 
-def run_tests(tree: Path, funk: Path) -> None:
+def run_tests(tree: Path, funk: Path, pytest_options: str = "") -> None:
     """Runs the release's own scripts, which check the types and run the tests."""
     # The scripts replace the copy of the SDK in their folder.
     with locked(TOOLS.name):
         for script in (".ci/sdk-python", ".ci/sdk-typescript"):
-            run(tree / script, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS})
+            run(tree / script, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS, "PYTEST_ADDOPTS": pytest_options})
 
 
 def counters(tree: Path) -> list[str]:
@@ -66,7 +68,7 @@ def main() -> None:
         if "proxy" in arguments.parts:
             run_tests(released, arguments.funk)
         if "sdks" in arguments.parts:
-            run_tests(mixed, arguments.funk)
+            run_tests(mixed, arguments.funk, f"--deselect={LIFTED_ERROR}")
         if "upgrade" in arguments.parts:
             for old, new in zip(counters(released), counters(mixed), strict=True):
                 run(*TOOL, "programs.upgrade", absolute(released_funk), old, arguments.funk, new, cwd=ROOT)
