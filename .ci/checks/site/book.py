@@ -25,6 +25,7 @@ HERE = CHECKS / "site"
 BOOK = TARGET / "book"
 SITE = BOOK / "site"
 RUSTDOC = TARGET / "doc"
+PACKAGES = BOOK / "packages"
 
 
 def install() -> None:
@@ -57,6 +58,12 @@ def build_manual() -> None:
     expect(status == 0 and not log.strip(), f"mdBook has failed or warned:\n{log}")
 
 
+def add_mermaid() -> None:
+    """diagrams.js loads this copy, so that a reader's browser asks no other host."""
+    node_packages(HERE, PACKAGES)
+    shutil.copytree(PACKAGES / "node_modules/@mermaid-js/tiny", SITE / "mermaid")
+
+
 def build_python_reference() -> None:
     """pdoc imports the SDK, so it runs with the frameworks of the SDK's tests."""
     run(python.install() / "python3", ROOT / ".ci/tool", "site.python_reference", SITE / "api/python", cwd=ROOT, env=python.IMPORT_VARIABLES)
@@ -75,6 +82,7 @@ def build() -> None:
     install()
     remove(BOOK / "input", SITE)
     build_manual()
+    add_mermaid()
     build_python_reference()
     build_typescript_reference()
     shutil.copytree(RUSTDOC, SITE / "api/rust")
@@ -93,9 +101,9 @@ def serve() -> None:
 def browser() -> None:
     require_site()
     provide("chromium")
-    node_packages(HERE, BOOK / "browser")
+    node_packages(HERE, PACKAGES)
     # Node looks for packages beside the script.
-    script = shutil.copy(HERE / "browser.test.mjs", BOOK / "browser")
+    script = shutil.copy(HERE / "browser.test.mjs", PACKAGES)
     run("node", "--test-reporter", "spec", script, cwd=ROOT, env={"SITE": SITE, "CHROMIUM": str(shutil.which("chromium"))})
 
 

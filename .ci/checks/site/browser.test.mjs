@@ -176,6 +176,16 @@ visit('the navigation leads to the drawings of states', '', async (page) => {
   }
 });
 
+visit('blocks of Mermaid become pictures, in the theme of the reader', 'docs/internals/protocol.html', async (page) => {
+  for (const [colorScheme, theme] of [['light', 'default'], ['dark', 'dark']]) {
+    await page.emulateMedia({ colorScheme });
+    await see(page.locator(`.diagram #diagram-${theme}-1`, { hasText: 'pong is lost' }), `diagram-${colorScheme}`);
+  }
+  assert.doesNotMatch(await page.locator('main').innerText(), /sequenceDiagram/);
+  await page.goto(`${root}docs/building/rollouts.html`);
+  await see(page.locator('.diagram svg', { hasText: 'Next owner' }), 'diagram-rollout');
+});
+
 visit('a path from a message of the program opens its page', 'docs/operating/archive.md#verify', async (page) => {
   await page.waitForURL(`${root}docs/operating/archive.html#verify`);
 });

@@ -95,7 +95,7 @@ def write_input(output: Path) -> None:
 
     write(Path("SUMMARY.md"), summary)
     (output / "book.toml").write_text(settings, encoding="utf-8")
-    for asset in ("manual.css", "search.js", "tabs.js"):
+    for asset in ("manual.css", "diagrams.js", "search.js", "tabs.js"):
         shutil.copy(HERE / asset, output)
 
 
