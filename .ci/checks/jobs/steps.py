@@ -78,9 +78,9 @@ class Steps:
     def check_handled_errors(self) -> None:
         raised = [(event["at"], _use(self.history.call_at[event["at"]])) for event in self.history.of_type("raise") if event["name"]]
         for call in self.calls:
-            if not call.outcome or "error" not in call.outcome or (stored_at := _next_commit(call, call.outcome["at"])) is None:
+            if not call.outcome or "error" not in call.outcome or (stored_at := _stored_at(call)) is None:
                 continue
-            if _is_retried_at_once(call):
+            if _is_retried_at_once(call, stored_at):
                 continue
             for later in self.calls:
                 if later.at < stored_at or _use(later) != _use(call):
@@ -210,17 +210,16 @@ def _use(call: Call) -> tuple[str | None, str, int]:
     return call.attempt.scope, call.name, call.use
 
 
-def _is_retried_at_once(call: Call) -> bool:
+def _is_retried_at_once(call: Call, stored_at: int) -> bool:
     """W6: whether the attempt has repeated a failed step, without a failure, before another operation is known to have stored the error."""
+    repeats = (other for other in call.attempt.calls if other.name == call.name and call.at < other.at < stored_at)
+    return any("error" not in (other.outcome or {}) for other in repeats)
+
+
+def _stored_at(call: Call) -> int | None:
+    """W6: the position of the first event that proves that the call's error is stored. Only another operation stores it, not a repeat."""
     assert call.outcome
-    stored_at = _next_commit(call, call.outcome["at"], ignored=call.name)
-    repeats = (other for other in call.attempt.calls if other.name == call.name and other.at > call.at)
-    return any((stored_at is None or other.at < stored_at) and "error" not in (other.outcome or {}) for other in repeats)
-
-
-def _next_commit(call: Call, at: int, ignored: str | None = None) -> int | None:
-    """The position of the first event that proves a commit of the call's attempt, for an operation that was called after `at`."""
-    later = [other for other in call.attempt.calls if other.at > at and other.name != ignored]
+    later = [other for other in call.attempt.calls if other.at > call.outcome["at"] and other.name != call.name]
     # An update needs no commit before its action.
     begun = [each.at for other in later for each in other.tries if each.step["op"] == "step"]
     return min([*begun, *(other.outcome["at"] for other in later if other.outcome and "error" not in other.outcome)], default=None)
