@@ -199,6 +199,8 @@ funk::declare_mutants! {
     TicketUsedTwice = "ticket-used-twice",
     /// A step that fails or is cut off keeps its place until its attempt ends (rule W19).
     EndedStepKeepsPlace = "ended-step-keeps-place",
+    /// A step that takes its ticket after it has lost its race keeps that (rule W19).
+    LoserKeepsPlace = "loser-keeps-place",
     /// An attempt that fails or crashes keeps its places until the next one (rule W19).
     FailedAttemptKeepsPlace = "failed-attempt-keeps-place",
     /// A job is suspended although its step has just been admitted (rule W19).

@@ -257,10 +257,11 @@ enum Update<R> {
 #[error("not yet")]
 pub(super) struct NotYet;
 
-/// Notes that the job has dropped a step before its outcome (rule W6).
+/// Notes that the job has dropped a step before its outcome (rules W6 and W19).
 struct Unfinished<'a> {
     run: &'a Run,
     name: &'a str,
+    is_limited: bool,
     since: Option<Time>,
 }
 
@@ -273,16 +274,23 @@ impl Drop for Unfinished<'_> {
             branches,
             ..
         } = self.run;
-        if let Some(since) = self.since
-            && attempt.has_workflows
-            && !attempt.is_suspended()
-            && !branches.is_aborted()
-            && !lock(racing).iter().any(|step| step == self.name)
-            && !mutated(Mutant::CutOffStepRunsAgain)
-        {
+        let Some(since) = self.since else { return };
+        if !attempt.has_workflows || attempt.is_suspended() || branches.is_aborted() {
+            return;
+        }
+        if lock(racing).iter().any(|step| step == self.name) {
+            if mutated(Mutant::LoserKeepsPlace) {
+                return;
+            }
+            // It may have begun or queued while the race's outcome was being committed.
+            attempt.update(|state| state.drop_loser(self.name));
+        } else if !mutated(Mutant::CutOffStepRunsAgain) {
             let error = cut_off(shell.node.environment().now().since(since));
             attempt.update(|state| state.cut_off(self.name, error));
             self.run.remember(self.name, None);
+        }
+        if self.is_limited {
+            attempt.update(|state| state.leave_place(self.name));
         }
     }
 }
@@ -315,6 +323,7 @@ impl Run {
         let mut unfinished = Unfinished {
             run: self,
             name,
+            is_limited: options.limit.is_some(),
             since: Some(called_at),
         };
         loop {

@@ -138,9 +138,8 @@ impl AttemptState {
     }
 
     /// The program has left a limited step without an outcome, and will not report one soon.
-    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub(crate) fn leave_place(&mut self, step: &str) {
-        self.places.release(step);
+        self.places.release_unknown(step);
         self.backoffs
             .retain(|own, it| own != step || it.what.retry_ms != u64::MAX);
     }
@@ -198,6 +197,7 @@ impl AttemptState {
     #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub(crate) fn reopen_step(&mut self, step: &str) {
         self.used.remove(step);
+        self.places.release_unknown(step);
         self.last_step = Some(step.to_owned());
     }
 
@@ -286,11 +286,16 @@ impl AttemptState {
         self.first_failure = None;
         let wait = self.wait.take()?.what;
         for loser in wait.steps().filter(|step| Some(*step) != winner) {
-            self.places.release(loser);
-            self.running.remove(loser);
-            self.backoffs.remove(loser);
+            self.drop_loser(loser);
         }
         Some(wait)
+    }
+
+    /// A step of a race neither runs nor waits any longer.
+    pub(crate) fn drop_loser(&mut self, step: &str) {
+        self.places.release(step);
+        self.running.remove(step);
+        self.backoffs.remove(step);
     }
 
     /// The program no longer waits for the outcome. It also stops waiting when it is suspended, which must leave the wait.
@@ -429,6 +434,17 @@ mod tests {
         let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
         assert_eq!(unstored, [("b".to_owned(), 0)]);
         assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
+    }
+
+    #[test]
+    fn w19_a_ticket_is_released_again_if_its_removal_is_not_committed() {
+        for leave in [AttemptState::leave_place, AttemptState::reopen_step] {
+            let mut state = AttemptState::default();
+            state.places.run("a");
+            state.note_ticket_removed("a");
+            leave(&mut state, "a");
+            assert!(state.places.released().contains("a"));
+        }
     }
 
     #[test]

@@ -60,6 +60,12 @@ impl Places {
         self.without_ticket.iter()
     }
 
+    /// The step may have a ticket although none is noted, because the transaction that has removed it was not committed.
+    pub(super) fn release_unknown(&mut self, step: &str) {
+        self.forget(step);
+        self.released.insert(step.to_owned());
+    }
+
     /// The step's try has ended, or the job no longer waits for it.
     pub(super) fn release(&mut self, step: &str) {
         if self.queued.remove(step) || self.running.remove(step) {

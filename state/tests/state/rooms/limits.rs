@@ -1,6 +1,7 @@
 //! Rules W19 to W21: limits for steps.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -251,6 +252,45 @@ fn w19_a_step_that_ends_without_a_commit_frees_its_place_while_its_job_runs() {
             world.start_on("b").await;
             assert_eq!(sent(2).await, ["a", "b"]);
             world.await_counts((0, 0)).await;
+        }
+    });
+}
+
+/// The owner ends a race with a commit, during which its steps still run. So a loser can ask for a place after it has lost.
+#[test]
+fn w19_a_step_that_is_dropped_at_any_moment_frees_its_place() {
+    on_both_stores(async |world| {
+        for (is_race, hangs) in [(true, true), (true, false), (false, true), (false, false)] {
+            let mut outcomes = BTreeSet::new();
+            for timeout in [0, 1, 2, 3, 5, 8, 13, 21, 34, 55, 89].map(Duration::from_millis) {
+                holder(move |job| async move {
+                    let action = |_| async move {
+                        effect("begun");
+                        if hangs {
+                            pending::<()>().await;
+                        }
+                        Ok::<_, BoxError>(())
+                    };
+                    if is_race {
+                        let race = job.race("race").timeout(timeout);
+                        race.step_with_options("send", under(ONE), action).await?;
+                    } else {
+                        let step = job.step_with_options("send", under(ONE), action);
+                        _ = tokio::time::timeout(timeout, step).await;
+                    }
+                    effect("dropped");
+                    pending().await
+                });
+                world.start_on("a").await;
+                until(async || EFFECTS.with_borrow(|all| all.iter().any(|it| it == "dropped")))
+                    .await;
+                let count = EFFECTS.with_borrow(Vec::len);
+                outcomes.insert(count);
+                world.start_on("b").await;
+                assert_eq!(sent(count + 1).await[count], "b");
+                world.await_counts((0, 0)).await;
+            }
+            assert_eq!(outcomes.len(), 2, "the timeouts miss the step's beginning");
         }
     });
 }
