@@ -11,6 +11,7 @@ use funk::runtime::Environment;
 use funk_history::trace::Hold;
 
 use super::recording::with;
+use super::summary::Coverage;
 use super::timeline::Topic;
 use crate::fault_list::{Fault, Kind, Target, Theme};
 use crate::network::scramble;
@@ -176,6 +177,23 @@ impl Aim {
         missed.map(|fault| format!("`{fault}` did not happen, because its moment did not come"))
     }
 
+    /// Faults that might each do the harm of this whole run: one for each moment of each handler that it has hit.
+    pub(super) fn direct_faults(&self, coverage: &Coverage) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        for kind in [Kind::Kill, Kind::PowerCut, Kind::Pause, Kind::Move] {
+            for label in coverage.hit_by(kind) {
+                let suffix = format!(" {label}");
+                let moments = self.visits.keys();
+                let own = moments.filter(|moment| *moment == label || moment.ends_with(&suffix));
+                faults.extend(own.map(|moment| {
+                    let moment = moment.clone();
+                    aimed(kind, Target { moment, visit: 1 }, millis_of(kind).1)
+                }));
+            }
+        }
+        faults
+    }
+
     /// Each seed picks some of the moments, and hits most of those once. So a rare moment is hit as often as a frequent one.
     fn choose(&mut self, now: Duration, target: Target, phase: Phase) -> Option<Fault> {
         let (_, share) = phase.describe();
@@ -195,18 +213,8 @@ impl Aim {
             return None;
         }
         let kind = random.pick(phase.kinds(Theme::of(self.seed?)));
-        let millis = match kind {
-            // Long enough for another node to take over.
-            Kind::Pause | Kind::Move => random.between(600, 1_200),
-            _ => random.between(20, 300),
-        };
-        let fault = Fault {
-            kind,
-            nodes: Vec::new(),
-            at: Duration::ZERO,
-            duration: Duration::from_millis(millis),
-            target: Some(target),
-        };
+        let (shortest, longest) = millis_of(kind);
+        let fault = aimed(kind, target, random.between(shortest, longest));
         self.next_choice = now
             + MIN_INTERVAL
             + if kind == Kind::Move {
@@ -216,6 +224,25 @@ impl Aim {
             };
         self.chosen.push(fault.clone());
         Some(fault)
+    }
+}
+
+/// The shortest and the longest duration of an aimed fault.
+fn millis_of(kind: Kind) -> (u64, u64) {
+    match kind {
+        // Long enough for another node to take over.
+        Kind::Pause | Kind::Move => (600, 1_200),
+        _ => (20, 300),
+    }
+}
+
+fn aimed(kind: Kind, target: Target, millis: u64) -> Fault {
+    Fault {
+        kind,
+        nodes: Vec::new(),
+        at: Duration::ZERO,
+        duration: Duration::from_millis(millis),
+        target: Some(target),
     }
 }
 

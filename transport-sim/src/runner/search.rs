@@ -8,17 +8,22 @@ use std::time::Duration;
 
 use funk::NodeId;
 
+use super::recording::Recording;
 use super::run::{Options, Run, Test, cause};
 use super::timeline::Timeline;
 use super::{Divergence, Report, Summary, Sweep, parse_seeds};
 use crate::cluster::node_name;
-use crate::fault_list::Theme;
+use crate::fault_list::{Fault, Kind, Theme};
 use crate::{Failure, Faults};
 
 pub(super) const SEEDS_VARIABLE: &str = "FUNK_SIM_SEEDS";
 pub(super) const FAULTS_VARIABLE: &str = "FUNK_SIM_FAULTS";
 /// One of this many seeds runs twice.
 const REPEAT_INTERVAL: u64 = 10;
+/// If a failure needs more faults than this, single ones are tried in their place.
+const FEW_FAULTS: usize = 2;
+/// Bounds the runs that this costs.
+const MAX_DIRECT_FAULTS: usize = 32;
 const NOT_REPEATABLE: &str = "two runs of this seed differ. The usual causes are the order of a `HashMap`, `SystemTime`, `Instant`, `rand`, \
                               real sockets, threads, and a `static`. Take time and random numbers from `Environment::current()`, \
                               or accept such runs with the option `allow_differences`.";
@@ -87,6 +92,8 @@ pub struct Trial {
 struct Finding {
     failure: Failure,
     faults: Faults,
+    /// Each of these might cause the failure alone.
+    direct_faults: Vec<Fault>,
     timeline: Timeline,
     is_repeatable: bool,
 }
@@ -278,16 +285,12 @@ impl Runner {
     }
 
     fn shrink(&self, finding: &mut Finding, test: &Test<'_>) {
-        let mut trial = self.trial(finding.failure.seed);
-        finding.faults = finding.faults.clone().shrink(|fewer| {
-            trial.faults = fewer.clone();
-            let Run { result, recording } = Run::of(&trial, test, Options::default());
-            let same = result
-                .err()
-                .filter(|it| cause(&it.reason) == cause(&finding.failure.reason));
-            same.map(|same| (finding.failure, finding.timeline) = (same, recording.timeline))
-                .is_some()
-        });
+        let trial = self.trial(finding.failure.seed);
+        finding.remove_faults(&trial, test);
+        // One of many faults has often hit a handler by chance, and the others only delay that handler until then.
+        if self.aims && finding.faults.list.len() > FEW_FAULTS {
+            finding.aim_anew(&trial, test);
+        }
     }
 
     fn try_seed(&self, seed: u64, test: &Test<'_>, summary: &Mutex<Summary>) -> Option<Finding> {
@@ -317,12 +320,8 @@ impl Runner {
                 return Some(Finding::not_repeatable(trial, first, second));
             }
         }
-        Some(Finding {
-            failure: first.result.err()?,
-            faults: trial.faults,
-            timeline: first.recording.timeline,
-            is_repeatable: true,
-        })
+        let failure = first.result.err()?;
+        Some(Finding::new(failure, trial.faults, first.recording))
     }
 
     fn trial(&self, seed: u64) -> Trial {
@@ -351,6 +350,51 @@ impl Runner {
 }
 
 impl Finding {
+    fn new(failure: Failure, faults: Faults, recording: Recording) -> Self {
+        Self {
+            failure,
+            faults,
+            direct_faults: recording.aim.direct_faults(&recording.coverage),
+            timeline: recording.timeline,
+            is_repeatable: true,
+        }
+    }
+
+    fn remove_faults(&mut self, trial: &Trial, test: &Test<'_>) {
+        let faults = self.faults.clone();
+        faults.shrink(|fewer| self.adopt(trial, fewer.clone(), test));
+    }
+
+    /// Tries single faults in place of all that interrupt a node. The states of clocks and disks stay.
+    fn aim_anew(&mut self, trial: &Trial, test: &Test<'_>) {
+        let mut lasting = self.faults.list.clone();
+        lasting.retain(|fault| matches!(fault.kind, Kind::Clock | Kind::SlowDisk | Kind::FullDisk));
+        if lasting.len() + 1 >= self.faults.list.len() {
+            return;
+        }
+        let direct = std::mem::take(&mut self.direct_faults).into_iter();
+        let is_replaced = direct.take(MAX_DIRECT_FAULTS).any(|fault| {
+            let list = [&lasting[..], &[fault]].concat();
+            self.adopt(trial, Faults { list }, test)
+        });
+        if is_replaced && !lasting.is_empty() {
+            self.remove_faults(trial, test);
+        }
+    }
+
+    /// Takes other faults if they fail for the same cause, and returns whether they do.
+    fn adopt(&mut self, trial: &Trial, faults: Faults, test: &Test<'_>) -> bool {
+        let trial = Trial {
+            faults,
+            ..trial.clone()
+        };
+        let Run { result, recording } = Run::of(&trial, test, Options::default());
+        let is_same = |it: &Failure| cause(&it.reason) == cause(&self.failure.reason);
+        let same = result.err().filter(is_same);
+        same.map(|same| *self = Self::new(same, trial.faults, recording))
+            .is_some()
+    }
+
     fn not_repeatable(Trial { seed, faults, .. }: Trial, first: Run, second: Run) -> Self {
         let logs = [&first, &second].map(|run| run.recording.timeline.to_string());
         let advice = match Divergence::between(&logs[0], &logs[1]) {
@@ -364,10 +408,8 @@ impl Finding {
         };
         let at = recording.now;
         Self {
-            failure: Failure { seed, at, reason },
-            faults,
-            timeline: recording.timeline,
             is_repeatable: false,
+            ..Self::new(Failure { seed, at, reason }, faults, recording)
         }
     }
 }

@@ -45,6 +45,13 @@ impl Coverage {
         self.counts.entry(label.to_owned()).or_default()
     }
 
+    /// The labels of the handlers that this kind of fault has hit.
+    pub(super) fn hit_by(&self, kind: Kind) -> impl Iterator<Item = &str> {
+        let counts = self.counts.iter();
+        let hit = counts.filter(move |(_, counts)| counts.hits.contains_key(kind.name()));
+        hit.map(|(label, _)| label.as_str())
+    }
+
     /// Notes that the handler of an activity has run, and returns its name without the key.
     pub(super) fn identify(&mut self, Activity { handler, key, .. }: &Activity) -> String {
         let Handler { source, kind, name } = handler;
