@@ -8,7 +8,7 @@ use axum::Router;
 use axum::routing::get;
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::sim::{Check, TestCluster};
-use funk_cluster::{App, Entity, Index, Kind, Message, RetryPolicy, cloned, key};
+use funk_cluster::{App, BoxError, Entity, Index, Job, Kind, Message, RetryPolicy, cloned, key};
 use tokio::sync::oneshot;
 
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -69,7 +69,7 @@ fn a_timer_without_a_handler_fails_unless_it_is_allowed() {
 
 #[test]
 fn w15_a_signal_that_a_strict_job_leaves_unread_fails() {
-    async fn ignore(job: funk_state::Job<u64>) -> Result<(), funk_state::BoxError> {
+    async fn ignore(job: Job<u64>) -> Result<(), BoxError> {
         job.update(async |mut it| Ok(it.signal_job("pay", "paid", &1).await?))
             .await
             .map(drop)
