@@ -5,10 +5,12 @@
 //! the entries after any snapshot that is being sent. Other members that need a snapshot meanwhile get the same one.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::Notify;
 
 use super::LocalMember;
 use super::log_store::{SavedSnapshot, Stores};
@@ -103,6 +105,34 @@ impl Drop for Sending {
     fn drop(&mut self) {
         if let Some(receiver) = self.receivers.lock().get_mut(&self.to) {
             receiver.ended_at = Some(Environment::current().now());
+        }
+    }
+}
+
+/// Tells the appends in flight of the purges that have been requested (rule R10).
+#[derive(Default)]
+pub(super) struct Purges {
+    /// The index of the first entry that stays.
+    first_kept: AtomicU64,
+    changed: Notify,
+}
+
+impl Purges {
+    fn announce(&self, upto: u64) {
+        if !mutated(Mutant::SlowMemberPinsLog) {
+            self.first_kept.fetch_max(upto + 1, Ordering::SeqCst);
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Completes when the entry with this index is to be purged.
+    pub(super) async fn until_purged(&self, index: u64) {
+        loop {
+            let changed = self.changed.notified();
+            if index < self.first_kept.load(Ordering::SeqCst) {
+                return;
+            }
+            changed.await;
         }
     }
 }
@@ -240,7 +270,8 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
                 (size + if is_in_place { 0 } else { stored }).min(MAX_LOG_BYTES as u64) as usize;
             let retention = (2 * size)
                 .clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2)
-                .min(allowance);
+                .min(allowance)
+                .min(local.bounds.log / 2);
             // The entries that no member can use go first, because they must not count against one that is down.
             let awaited = oldest_useful.filter(|useful| {
                 let has_useless = stored > 0 && purged.is_none_or(|purged| purged.index < *useful);
@@ -260,6 +291,7 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
                     );
                 }
                 asked = asked.and(trigger.purge_log(upto).await);
+                local.purges.announce(upto);
             }
         }
         if asked.is_err() {

@@ -209,6 +209,7 @@ struct LocalMember {
     non_voters: NonVoters,
     awaited: deferral::Awaited,
     receivers: Receivers,
+    purges: Arc<compaction::Purges>,
     deliveries: Deliveries,
     reversions: Reversions,
     /// `None` without an extension.
@@ -273,6 +274,7 @@ impl RaftHandle {
             non_voters: NonVoters::default(),
             awaited: deferral::Awaited::default(),
             receivers: receivers.clone(),
+            purges: Arc::default(),
             deliveries: Deliveries::default(),
             reversions: Reversions::default(),
             transfers: checkpoints.clone().map(Transfers::new),
@@ -318,6 +320,7 @@ impl RaftHandle {
             non_voters: network.non_voters.clone(),
             awaited: network.awaited.clone(),
             receivers,
+            purges: network.purges.clone(),
             deliveries: network.deliveries.clone(),
             reversions: network.reversions.clone(),
             transfers: network.transfers.clone(),

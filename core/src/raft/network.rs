@@ -21,7 +21,7 @@ use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError};
 use tokio::sync::watch;
 
 use super::accepted_cluster::AcceptedCluster;
-use super::compaction::{Receivers, Sending};
+use super::compaction::{Purges, Receivers, Sending};
 use super::deferral::{Awaited, defer};
 use super::delivery::Deliveries;
 use super::log_store::SavedSnapshot;
@@ -82,6 +82,7 @@ pub(super) struct Network {
     pub(super) non_voters: NonVoters,
     pub(super) awaited: Awaited,
     pub(super) receivers: Receivers,
+    pub(super) purges: Arc<Purges>,
     pub(super) deliveries: Deliveries,
     pub(super) reversions: Reversions,
     pub(super) transfers: Option<Transfers>,
@@ -265,7 +266,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
             // No openraft timer depends on these requests, because heartbeats have their own client.
             self.network.timing.election_max
         };
-        match untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)).await? {
+        let first = previous.map_or(0, |previous| previous.index + 1);
+        let reply = tokio::select! {
+            biased;
+            // Rule R10. Openraft purges only once this request has ended.
+            () = self.network.purges.until_purged(first), if !heartbeat => {
+                return Err(unreachable("the member is too far behind for the log"));
+            }
+            reply = untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)) => reply?,
+        };
+        match reply {
             Reply::Append(AppendReply::Success) => {
                 if self.is_for_heartbeats {
                     // Openraft sends the next heartbeat only after this returns (rule L8).

@@ -398,6 +398,8 @@ declare_mutants! {
     TransferEndsWithQuorum = "transfer-ends-with-quorum",
     /// Large requests of raft time out on links below 1 MiB/s (rule R8).
     SlowLinkTimesOut = "slow-link-times-out",
+    /// A purge waits for the appends to a member that lags (rule R10).
+    SlowMemberPinsLog = "slow-member-pins-log",
     /// A large message that has begun holds up all small ones (rule R9).
     LargeMessageBlocksSmall = "large-message-blocks-small",
     /// A connection fills the queue of a slow link (rule R9).

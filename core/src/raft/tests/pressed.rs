@@ -1,6 +1,7 @@
 //! An application that is slow or large, and members that are behind while much is written.
 
 use super::*;
+use crate::raft::rpc::AppendReply;
 use crate::types::state::SnapshotWriter;
 
 /// One leader that takes a snapshot every few entries.
@@ -83,6 +84,39 @@ impl ReplicatedState for Sized {
         self.0 = snapshot.len();
         Ok(())
     }
+}
+
+#[test]
+fn r10_a_member_that_is_slower_than_the_writes_does_not_fill_the_log() {
+    simulate(async {
+        let mut cluster = Cluster::new(56);
+        (cluster.snapshot_every, cluster.bounds.log) = (20, 2 << 20);
+        for n in [1, 2] {
+            cluster.start_with(n, Box::new(Sized(0))).await;
+        }
+        cluster.initialise(1..=1);
+        cluster.until("a leader", |c| c.leader().is_some()).await;
+        cluster
+            .change(cluster.voters(&[1]), cluster.members(&[1, 2]))
+            .await;
+        // An entry takes 50 ms, which is within its timeout.
+        cluster.hub.script(|request| {
+            let Call::Append(append) = &request.call else {
+                return None;
+            };
+            let delay = 50 * MS * append.entries.len() as u32;
+            Some((delay, Reply::Append(AppendReply::Success)))
+        });
+        let padded = " ".repeat(8 << 10) + "0";
+        for _ in 0..600 {
+            cluster.append(1, &padded).await.unwrap();
+            cluster.run_for(2 * MS).await;
+        }
+        assert!(!cluster.nodes[&2].installed.is_empty());
+        cluster.hub.script(|_| None);
+        let (last, _) = cluster.append(1, "0").await.unwrap();
+        cluster.nodes[&2].handle.wait_applied(last).await.unwrap();
+    });
 }
 
 #[test]
