@@ -335,6 +335,8 @@ funk::declare_mutants! {
     UpdateIgnoresEntries = "update-ignores-entries",
     /// Writes that outrun an update are not slowed down (rule D13).
     WritesOutrunUpdate = "writes-outrun-update",
+    /// The writes speed up again before the updated member has joined (rule D13).
+    LimitEndsBeforeJoin = "limit-ends-before-join",
     /// Free blocks stay in the file (rule D15).
     FreeBlocksKept = "free-blocks-kept",
     /// A block is returned to the file system although it was written after the list of free blocks (rule D15).

@@ -16,8 +16,10 @@ use crate::mutants::{Mutant, mutated};
 const TOLERATED_PAGES: u64 = 8;
 /// The lowest limit, in bytes a second. A member whose disk hangs must not stop the cluster.
 const MIN_RATE: u64 = 128 << 10;
-/// How long a limit outlasts the latest reply of its member, which then catches up with the log.
+/// How long a limit outlasts the latest reply of its member, or that member's joining.
 const LIMIT_DURATION: Duration = Duration::from_secs(5);
+/// For how long after its latest reply a member may take to catch up with the log and to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest delay of one commit: well below the time after which the store counts as unavailable.
 const MAX_DELAY: Duration = Duration::from_millis(1_500);
 
@@ -89,10 +91,18 @@ impl Race {
     }
 }
 
+/// The limit that one update needs.
+struct Demand {
+    rate: u64,
+    replied_at: Time,
+    /// When the member last replied, or was last seen joining.
+    needed_at: Time,
+}
+
 #[derive(Default)]
 pub(super) struct Pace {
-    /// The rate that each update of this leader needs, and when it said so.
-    demands: Mutex<BTreeMap<NodeId, (u64, Time)>>,
+    /// Of the updates of this leader.
+    demands: Mutex<BTreeMap<NodeId, Demand>>,
     /// This owner's share of the rate, and when its next commit may be sent.
     limit: Mutex<Option<(u64, Time)>>,
 }
@@ -100,21 +110,35 @@ pub(super) struct Pace {
 impl Pace {
     pub(super) fn demand(&self, member: &NodeId, rate: u64) {
         let now = Environment::current().now();
-        if lock(&self.demands)
-            .insert(member.clone(), (rate, now))
-            .is_none()
-        {
+        let demand = Demand {
+            rate,
+            replied_at: now,
+            needed_at: now,
+        };
+        if lock(&self.demands).insert(member.clone(), demand).is_none() {
             tracing::warn!("{}", explain(rate, member.as_str()));
+        }
+    }
+
+    /// Keeps the limits of the members that have yet to join.
+    pub(super) fn prolong(&self, now: Time, is_joining: impl Fn(&NodeId) -> bool) {
+        for (member, demand) in lock(&self.demands).iter_mut() {
+            if now.since(demand.replied_at) <= JOIN_TIMEOUT
+                && is_joining(member)
+                && !mutated(Mutant::LimitEndsBeforeJoin)
+            {
+                demand.needed_at = now;
+            }
         }
     }
 
     /// The lowest rate that an update of this node needs, with its member.
     pub(super) fn demanded(&self, now: Time) -> Option<(u64, NodeId)> {
         let mut demands = lock(&self.demands);
-        demands.retain(|_, (_, at)| now.since(*at) < LIMIT_DURATION);
+        demands.retain(|_, demand| now.since(demand.needed_at) < LIMIT_DURATION);
         demands
             .iter()
-            .map(|(member, (rate, _))| (*rate, member.clone()))
+            .map(|(member, demand)| (demand.rate, member.clone()))
             .min()
     }
 

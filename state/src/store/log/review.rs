@@ -188,7 +188,12 @@ impl LogStore {
 
     /// Returns the value for this node's [`PACE_TAG`].
     fn review_transfers(&self, cluster: &Cluster, others: &[MemberInfo]) -> Option<String> {
-        let demanded = self.0.pace.demanded(cluster.environment().now());
+        let (now, map) = (cluster.environment().now(), cluster.shard_map());
+        self.0.pace.prolong(now, |node| {
+            others.iter().any(|member| member.node == *node)
+                && map.members().iter().all(|it| it.instance.node != *node)
+        });
+        let demanded = self.0.pace.demanded(now);
         let own = demanded.map(|(rate, member)| format!("{rate} {member}"));
         let limits = others
             .iter()
@@ -198,7 +203,7 @@ impl LogStore {
             .filter_map(|tag| tag.split_once(' '))
             .filter_map(|(rate, member)| Some((rate.parse::<u64>().ok()?, member)))
             .min();
-        let owners = cluster.shard_map().members().len().max(1) as u64;
+        let owners = map.members().len().max(1) as u64;
         self.0.pace.set_share(limit.map(|(rate, _)| rate / owners));
         let receivers = others.iter().filter_map(|member| {
             Some(format!(

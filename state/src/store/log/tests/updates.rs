@@ -213,6 +213,26 @@ async fn d13_only_writes_that_outrun_the_link_are_slowed_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn d13_a_limit_lasts_until_its_member_has_joined_but_not_for_ever() {
+    let environment = Environment::simulated(1, 1.0, Duration::ZERO);
+    let lasts = async |joining_seconds: u64| {
+        let store = LogStore::new(None);
+        let pace = &store.0.pace;
+        pace.demand(&NodeId::new("n4").unwrap(), 1_000_000);
+        let mut seconds = 0;
+        while pace.demanded(environment.now()).is_some() {
+            environment.sleep(Duration::from_secs(1)).await;
+            seconds += 1;
+            pace.prolong(environment.now(), |_| seconds <= joining_seconds);
+        }
+        seconds
+    };
+    for (joining_seconds, seconds) in [(0, 5), (12, 17), (100, 30)] {
+        assert_eq!(environment.scope(lasts(joining_seconds)).await, seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn d13_an_owner_keeps_its_commits_within_its_share() {
     let environment = Environment::simulated(1, 1.0, Duration::ZERO);
     let store = LogStore::new(None);
