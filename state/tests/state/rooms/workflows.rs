@@ -260,6 +260,34 @@ fn w8_a_signal_between_a_wait_and_its_suspension_wakes_the_job() {
     simulate(async {
         let world = World::with(rooms).await;
         program(async |job| {
+            effect("begun");
+            sleep(300).await;
+            let received = job.wait_for::<u64>("go", HOUR).await?;
+            Ok(job.set_result(&received).await?)
+        });
+        world.order().await;
+        effects(1).await;
+        // The wait, the signal and the suspension queue for this lock, in that order.
+        let locking = world.begin("a", async |_| sleep(1_000).await);
+        sleep(600).await;
+        world
+            .change("a", async |mut room| {
+                // Meanwhile the attempt ends, so the signal cannot wake it.
+                sleep(300).await;
+                assert!(room.signal_job("order", "go", &1).await.unwrap());
+            })
+            .await;
+        locking.await.unwrap().unwrap();
+        assert_eq!(world.outcome().await, JobOutcome::Succeeded(1));
+        assert_eq!(effects(2).await, ["begun", "begun"]);
+    });
+}
+
+#[test]
+fn w8_a_signal_from_another_branch_ends_a_wait() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
             let signal =
                 job.update(async |mut room| Ok(room.signal_job("order", "go", &1).await?));
             let (received, _) = tokio::join!(job.wait_for::<u64>("go", HOUR), signal);
