@@ -163,7 +163,7 @@ impl Pace {
 
 pub(super) fn explain(rate: u64, member: &str) -> String {
     format!(
-        "writes are slowed down to {:.1} MB/s until {member} has the entities, because they outrun its link or its disk",
+        "writes are slowed down to {:.1} MB/s until {member} has caught up, because they outrun its link or its disk",
         rate as f64 / 1e6
     )
 }
