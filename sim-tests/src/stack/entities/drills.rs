@@ -2,6 +2,7 @@
 //!
 //! The faults of a plan end before anything is required to work. A drill does not end, so it comes last in a run.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -24,7 +25,7 @@ const TIMERS_AT_ONCE: usize = 256;
 /// A fault that lasts, and what must hold during it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ValueEnum)]
 pub enum Drill {
-    /// 300 timers hang on one node; a healthy one still fires
+    /// 600 timers hang on one node; a healthy one still fires
     HangingTimers,
     /// More timers hang than the limit allows; retries take half of it, and it is never exceeded
     TimerLimit,
@@ -175,26 +176,29 @@ impl World {
     }
 
     fn hang_timers(&mut self) -> Result<(), Failure> {
-        self.set_timers(HANGS, 300)?;
+        self.set_timers(HANGS, 0..300)?;
         self.await_rule("E7", "a timer fires", |world| world.hanging() > 0)?;
         self.expect_hanging(TIMERS_AT_ONCE, Duration::from_millis(800))?;
+        // These fill the backlog's lane, in which the healthy timer could otherwise pass (E39).
+        self.set_timers(HANGS, 300..600)?;
         self.reach("drills with hanging timers");
         self.expect_healthy_timer()
     }
 
     fn exceed_timer_limit(&mut self) -> Result<(), Failure> {
         let limit = self.plan.entities.map_or(0, |plan| plan.timer_concurrency);
-        self.set_timers(FAILS_THEN_HANGS, 2 * limit)?;
+        self.set_timers(FAILS_THEN_HANGS, 0..2 * limit)?;
         self.expect_hanging(limit / 2, Duration::from_secs(2))?;
         self.expect_healthy_timer()?;
-        self.set_timers(HANGS, 2 * limit)?;
+        self.set_timers(HANGS, 0..2 * limit)?;
         self.reach("drills at the limit of timers");
         self.expect_hanging(limit, Duration::from_secs(2))
     }
 
     /// All are in one shard, and so on one node.
-    fn set_timers(&mut self, name: &'static str, count: usize) -> Result<(), Failure> {
-        let keys = self.keys_of(0, name).take(count).collect();
+    fn set_timers(&mut self, name: &'static str, keys: Range<usize>) -> Result<(), Failure> {
+        let count = keys.len();
+        let keys = self.keys_of(0, name).skip(keys.start).take(count).collect();
         let set = self
             .probe_keys(keys, Probe::SetTimer(name.to_owned()))?
             .len();
@@ -217,7 +221,7 @@ impl World {
     }
 
     fn expect_healthy_timer(&mut self) -> Result<(), Failure> {
-        self.set_timers(HEALTHY, 1)?;
+        self.set_timers(HEALTHY, 0..1)?;
         let has_fired = self.run_until(TIMER_DELAY + MAX_LATENESS, |world| {
             world.shared.lock().entities.probe_timers.has_healthy_fired
         })?;
