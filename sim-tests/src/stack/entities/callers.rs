@@ -278,7 +278,11 @@ fn receive(
     let ledger = &mut record.entities.ledger;
     let mut verdict = ledger.receive(attempt, outcome);
     if let Outcome::Unavailable(error) | Outcome::Ambiguous(error) = outcome {
-        let is_excused = record.entities.well_since.is_none_or(|since| sent < since);
+        // The timers that an outage has caused can become due together, even after the recovery. Requests wait for them (E10).
+        let has_timed_out = matches!(route, Route::Nested(_)) && error.contains("deadline");
+        let is_excused = record.entities.well_since.is_none_or(|since| {
+            sent < since || (has_timed_out && ledger.has_met_timer_from(attempt, since))
+        });
         verdict = verdict.and(ledger.check(
             is_excused,
             "I8",
