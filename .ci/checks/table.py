@@ -524,6 +524,10 @@ FULL = [
         "$fast_sim" replay --entities 900638 --quiet
         # `funk recover` ends the timeline of the feed (H5).
         "$fast_sim" replay --entities 196 --quiet
+        # A new leader searches for the end of a lagging voter's log (R11).
+        "$fast_sim" replay --entities 835903731 --quiet
+        # A nested call times out behind the timers of an outage (I8).
+        "$fast_sim" replay --entities 835903890 --quiet
         "$fast_sim" check-determinism --entities --from "$seed" --seeds 4
         "$fast_sim" run --entities --seeds "$seed..$quic" --jobs "$cores" --require-reached
         "$fast_sim" run --entities --seeds "$quic..$((seed + count))" --jobs "$cores" --transport quic""",

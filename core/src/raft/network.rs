@@ -24,13 +24,13 @@ use super::accepted_cluster::AcceptedCluster;
 use super::compaction::{Purges, Receivers, Sending};
 use super::deferral::{Awaited, defer};
 use super::delivery::Deliveries;
-use super::log_store::SavedSnapshot;
+use super::log_store::{SavedSnapshot, size};
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotData};
 use super::timers::NonVoters;
 use super::transfer::Transfers;
-use super::types::{MemberAddr, RpcError, TypeConfig, Vote, snapshot_number};
+use super::types::{LogEntry, LogId, MemberAddr, RpcError, TypeConfig, Vote, snapshot_number};
 use crate::runtime::Environment;
 use crate::runtime::raft::untimed;
 use crate::testing::mutants::{Mutant, mutated};
@@ -42,6 +42,8 @@ use crate::types::timing::Timing;
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 /// The end of a snapshot that openraft's own attempt sends. Its response renews the leader's lease, so it must be a recent one.
 const SNAPSHOT_TAIL_BYTES: u64 = 4 << 10;
+/// The size of an append that the member may reject, or may have already (rule R11).
+const MAX_PROBE_BYTES: usize = 32 << 10;
 
 /// Why a request to a raft member got no response. It may still have been executed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -113,6 +115,7 @@ impl Network {
             target,
             addr: node.0,
             is_for_heartbeats: false,
+            acknowledged: None,
         }
     }
 }
@@ -125,6 +128,8 @@ pub(super) struct Client {
     addr: SocketAddr,
     /// Entries and commit notifications use a separate client.
     is_for_heartbeats: bool,
+    /// The end of the latest append that succeeded.
+    acknowledged: Option<LogId>,
     reversions: ReversionCount,
 }
 
@@ -246,16 +251,30 @@ pub(super) fn unexpected_reply() -> RpcError {
     ))
 }
 
+/// Keeps at least one entry. Openraft sends the others again.
+fn shorten_probe(entries: &mut Vec<LogEntry>) {
+    let mut bytes = 0;
+    let fitting = entries.iter().take_while(|entry| {
+        bytes += size(entry);
+        bytes <= MAX_PROBE_BYTES
+    });
+    let count = fitting.count().max(1);
+    entries.truncate(count);
+}
+
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
+        mut request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let heartbeat = request.entries.is_empty();
         let previous = request.prev_log_id;
+        if previous != self.acknowledged && !mutated(Mutant::ProbesFillLink) {
+            shorten_probe(&mut request.entries);
+        }
         let last = request.entries.last().map(|entry| entry.log_id);
         let ttl = if self.is_for_heartbeats {
             // A late response from a busy machine still renews the leader's own lease, which lasts at least three heartbeats.
@@ -284,7 +303,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     } = &self.network;
                     non_voters.pause_after_heartbeat(&self.target, timing).await;
                 }
-                Ok(Ok(last.or(previous)))
+                self.acknowledged = last.or(previous);
+                Ok(Ok(self.acknowledged))
             }
             Reply::Append(AppendReply::Conflict) => {
                 // Nothing can conflict with the start of the log.

@@ -400,6 +400,8 @@ declare_mutants! {
     SlowLinkTimesOut = "slow-link-times-out",
     /// A purge waits for the appends to a member that lags (rule R10).
     SlowMemberPinsLog = "slow-member-pins-log",
+    /// The appends that search for the end of a member's log have the full size (rule R11).
+    ProbesFillLink = "probes-fill-link",
     /// A large message that has begun holds up all small ones (rule R9).
     LargeMessageBlocksSmall = "large-message-blocks-small",
     /// A connection fills the queue of a slow link (rule R9).

@@ -22,6 +22,19 @@ pub(super) const LEADER_LOST: Scenario = Scenario {
     },
 };
 
+pub(super) const LONG_LOG: Scenario = Scenario {
+    name: "lagging-voter-with-long-log",
+    about: "a new leader searches megabytes of log for what a voter lacks: the search leaves the slow link to the missing entries",
+    plan: |seed| coarse(seed, 3),
+    play: |world| {
+        form(world)?;
+        world.write_bulk(Operation::Get, 20_000_000)?;
+        let lag = fall_behind(world, Operation::Get, 2_500_000, 250_000)?;
+        world.catch_up(&lag, Meanwhile::LeaderLost)?;
+        world.conclude()
+    },
+};
+
 pub(super) const FOLLOWER_STOPS: Scenario = Scenario {
     name: "lagging-voter-and-stop",
     about: "a voter lags: it shows its progress, does not count and cannot lead, and another voter delays its stop",
