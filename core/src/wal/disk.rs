@@ -100,7 +100,7 @@ impl Files for Disk {
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(self.path(LOCK_FILE))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(DiskLock { _file: file }))),
+            Ok(()) => Ok(Some(Box::new(DiskLock(file)))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -130,8 +130,13 @@ impl Files for Disk {
 
 /// The operating system releases the lock when the file is closed, however the process exits.
 #[derive(Debug)]
-struct DiskLock {
-    _file: fs::File,
+struct DiskLock(fs::File);
+
+impl Drop for DiskLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that another thread is starting shares the file until its `exec`.
+        _ = self.0.unlock();
+    }
 }
 
 impl Lock for DiskLock {}
@@ -234,5 +239,25 @@ impl File for DiskFile {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_process_does_not_keep_the_directory_locked() {
+        let dir = std::env::temp_dir().join(format!("funk-unlock-{}", std::process::id()));
+        let disk = Disk::create(&dir).unwrap();
+        let file = fs::File::create(disk.path(LOCK_FILE)).unwrap();
+        file.try_lock().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let lock = DiskLock(file);
+        assert!(disk.lock().unwrap().is_none());
+        drop(lock);
+        let is_free = disk.lock().unwrap().is_some();
+        fs::remove_dir_all(dir).unwrap();
+        assert!(is_free);
     }
 }
