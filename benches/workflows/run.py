@@ -304,7 +304,8 @@ def main() -> None:
         parser.error("the row `earlier` needs --earlier")
     if arguments.jobs is not None and arguments.jobs < 1:
         parser.error("--jobs must be at least 1")
-    for name in arguments.rows:
+    # Restate comes last, because it leaves this process without a network.
+    for name in sorted(arguments.rows, key=lambda name: name == "restate"):
         print(f"measuring {name}", file=sys.stderr)
         for row in ROWS[name](arguments):
             text = f"{row.what}: {1 / row.ours:.1f}/s, {row.rival} {1 / row.theirs:.1f}/s, {row.theirs / row.ours:.2f} times as fast{row.note}"

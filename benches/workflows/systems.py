@@ -15,6 +15,7 @@ sys.path.insert(0, str(HERE.parents[1] / ".ci"))
 from checks.client import Response, request  # noqa: E402
 from checks.cluster import Cluster  # noqa: E402
 from checks.commands import Failed, expect, output  # noqa: E402
+from checks.namespaces import isolate  # noqa: E402
 from checks.postgresql import start_postgresql  # noqa: E402
 from checks.processes import Command, Processes, until  # noqa: E402
 from checks.project import ROOT, TARGET  # noqa: E402
@@ -112,17 +113,21 @@ def running_dbos(**variables: str) -> Iterator[System]:
 
 @contextmanager
 def running_restate() -> Iterator[System]:
+    """Afterwards this process has only loopback, so it can install nothing more."""
+    program = node("on_restate.mjs")
+    # The server looks for a newer release when it starts, and has no setting against that.
+    isolate()
     with Processes(environment=VARIABLES, parent_folder=DATA) as group:
         # A new cluster sometimes retries a few actions.
         system = System(group, [group.port() for _ in range(NODES)], [], spare_turns=5)
-        start_restate(system)
+        start_restate(system, program)
         yield system
 
 
-def start_restate(system: System) -> None:
+def start_restate(system: System, program: Command) -> None:
     """A deployment has one address, so all nodes share one program."""
     group, endpoint = system.group, system.group.port()
-    system.start_program(node("on_restate.mjs"), ENDPOINT_PORT=str(endpoint), RESTATE_LOGGING="ERROR")
+    system.start_program(program, ENDPOINT_PORT=str(endpoint), RESTATE_LOGGING="ERROR")
     [server] = TOOLS.glob("node/node_modules/@restatedev/restate-server-*/bin/restate-server")
     peers, admins = ([group.port() for _ in range(NODES)] for _ in range(2))
     for ingress, peer, admin in zip(system.ports, peers, admins):
