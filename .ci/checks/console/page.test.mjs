@@ -227,6 +227,7 @@ use('rows and changes come in pages, and messages can be repaired', settings.wri
     assert.equal(await page.locator(`section[id^=${section}] tbody tr`).count(), 10);
   }
   await press(page, 'Search further back');
+  await page.locator('#history tbody tr').nth(50).waitFor();
   await sees(page, '#history', 'entry 10 ');
   assert.equal(await page.locator('#history tbody tr').count(), 100);
 
