@@ -526,7 +526,7 @@ FULL = [
         "$fast_sim" replay --entities 196 --quiet
         # A new leader searches for the end of a lagging voter's log (R11).
         "$fast_sim" replay --entities 835903731 --quiet
-        # A nested call times out behind the timers of an outage (I8).
+        # The timers of an outage become due together, and the recovery waits for them (I8).
         "$fast_sim" replay --entities 835903890 --quiet
         "$fast_sim" check-determinism --entities --from "$seed" --seeds 4
         "$fast_sim" run --entities --seeds "$seed..$quic" --jobs "$cores" --require-reached

@@ -278,11 +278,7 @@ fn receive(
     let ledger = &mut record.entities.ledger;
     let mut verdict = ledger.receive(attempt, outcome);
     if let Outcome::Unavailable(error) | Outcome::Ambiguous(error) = outcome {
-        // The timers that an outage has caused can become due together, even after the recovery. Requests wait for them (E10).
-        let has_timed_out = matches!(route, Route::Nested(_)) && error.contains("deadline");
-        let is_excused = record.entities.well_since.is_none_or(|since| {
-            sent < since || (has_timed_out && ledger.has_met_timer_from(attempt, since))
-        });
+        let is_excused = record.entities.well_since.is_none_or(|since| sent < since);
         verdict = verdict.and(ledger.check(
             is_excused,
             "I8",

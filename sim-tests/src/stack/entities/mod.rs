@@ -194,25 +194,32 @@ impl World {
         if let Some(plan) = self.plan.entities {
             self.recover_space()?;
             self.replace_older_programs()?;
-            let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
-            // The requests that an outage has queued set many timers at once, behind which a nested call would time out.
-            for _ in 0..MAX_BACKLOG_ROUNDS {
-                let begun = self.sim.elapsed();
-                self.ask_every_entity(plan, Action::Write)?;
-                if self.sim.elapsed() - begun < handlers::NESTED_DEADLINE {
-                    break;
-                }
-            }
-            self.expect("I8", self.sim.elapsed() - since <= bound, || {
-                format!("not within {bound:?}: the entities clear their backlog")
-            })?;
+            self.clear_backlog(plan)?;
             self.shared.lock().entities.proxied.is_over = true;
             self.check_feed()?;
             self.restore_under_load()?;
             self.import_under_load()?;
+            // The requests that an outage has queued set many timers at once. A nested call would time out behind them (E10).
+            self.run_for(plan.longest_timer)?;
+            self.clear_backlog(plan)?;
             self.shared.lock().entities.well_since = Some(self.sim.elapsed());
         }
         Ok(())
+    }
+
+    /// Waits until every entity accepts a change within the deadline of a nested call.
+    fn clear_backlog(&mut self, plan: EntityPlan) -> Result<(), Failure> {
+        let (since, bound) = (self.sim.elapsed(), self.recovery_bound());
+        for _ in 0..MAX_BACKLOG_ROUNDS {
+            let begun = self.sim.elapsed();
+            self.ask_every_entity(plan, Action::Write)?;
+            if self.sim.elapsed() - begun < handlers::NESTED_DEADLINE {
+                break;
+            }
+        }
+        self.expect("I8", self.sim.elapsed() - since <= bound, || {
+            format!("not within {bound:?}: the entities clear their backlog")
+        })
     }
 
     /// After the load has ended: waits for all timers, reveals the final states, and runs the drill.

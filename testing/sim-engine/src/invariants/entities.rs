@@ -197,15 +197,6 @@ impl Ledger {
             .copied()
     }
 
-    /// Whether a timer of the attempt's entity, which was set before this time, has started since the attempt was sent.
-    pub fn has_met_timer_from(&self, attempt: Attempt, before: Duration) -> bool {
-        let key = self.request(attempt.request).key;
-        let since = self.executions[attempt.first_execution..].iter();
-        since.map(|run| self.request(run.request)).any(|other| {
-            matches!(other.route, Route::Timer(_)) && other.key == key && other.begun < before
-        })
-    }
-
     /// Fails with a violation of `rule` by this request, unless `holds`.
     pub fn check(&self, holds: bool, rule: &'static str, id: RequestId, what: &str) -> Verdict {
         if holds {
