@@ -68,7 +68,7 @@ class Rules:
     patience: float
     # Whether the interpreter has the API to resume jobs.
     can_resume: bool = True
-    # Nodes and SDKs of 0.1.3 keep no failed job, and list no unread signal.
+    # Nodes and SDKs of 0.1.3 keep no failed job, list no unread signal, and start no job anew for a late event (W15).
     has_old_nodes: bool = False
 
 
