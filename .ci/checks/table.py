@@ -499,6 +499,8 @@ FULL = [
         FUNK_SEEDS=0..1000 {TESTS} --count 1 --test simulations -- --ignored random_schedules_hold
         "$fast_sim" run --seeds 16..36 --jobs "$cores"
         "$fast_sim" run --seeds 4..8 --jobs "$cores" --transport quic
+        # Two voters take turns as the leader while a third catches up (R12).
+        "$fast_sim" replay 872554713 --transport quic --quiet
         "$fast_sim" check-determinism --seeds 2
         "$fast_sim" engine run "$seed..$((seed + ${{FUNK_ENGINE_SEEDS:-1600}}))" --threads "$cores"
         "$fast_sim" run --seeds "$seed..$((seed + ${{FUNK_ROLLOUT_SEEDS:-200}}))" --jobs "$cores" --scenario rollouts

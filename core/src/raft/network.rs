@@ -24,6 +24,7 @@ use super::accepted_cluster::AcceptedCluster;
 use super::compaction::{Purges, Receivers, Sending};
 use super::deferral::{Awaited, defer};
 use super::delivery::Deliveries;
+use super::large_appends::LargeAppends;
 use super::log_store::{SavedSnapshot, size};
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
@@ -86,6 +87,7 @@ pub(super) struct Network {
     pub(super) receivers: Receivers,
     pub(super) purges: Arc<Purges>,
     pub(super) deliveries: Deliveries,
+    pub(super) large_appends: LargeAppends,
     pub(super) reversions: Reversions,
     pub(super) transfers: Option<Transfers>,
     pub(super) is_stopping: watch::Sender<bool>,
@@ -116,6 +118,7 @@ impl Network {
             addr: node.0,
             is_for_heartbeats: false,
             acknowledged: None,
+            has_responded: false,
         }
     }
 }
@@ -130,6 +133,8 @@ pub(super) struct Client {
     is_for_heartbeats: bool,
     /// The end of the latest append that succeeded.
     acknowledged: Option<LogId>,
+    /// Whether the member has responded to the latest append.
+    has_responded: bool,
     reversions: ReversionCount,
 }
 
@@ -286,6 +291,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
             self.network.timing.election_max
         };
         let first = previous.map_or(0, |previous| previous.index + 1);
+        // Rule R12. Retries to a dead member must not delay elections again and again.
+        let large = std::mem::take(&mut self.has_responded)
+            .then(|| self.network.large_appends.begin(&request.entries))
+            .flatten();
         let reply = tokio::select! {
             biased;
             // Rule R10. Openraft purges only once this request has ended.
@@ -294,6 +303,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
             }
             reply = untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)) => reply?,
         };
+        self.has_responded = true;
+        if let Some(large) = large {
+            large.record_response(Environment::current().now());
+        }
         match reply {
             Reply::Append(AppendReply::Success) => {
                 if self.is_for_heartbeats {

@@ -129,6 +129,9 @@ impl LocalMember {
                 if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
                     return Ok(Reply::Vote(rejection));
                 }
+                if let Some(denial) = self.deny_during_large_appends() {
+                    return Ok(Reply::Vote(denial));
+                }
                 let response = self
                     .raft
                     .pre_vote(vote)

@@ -22,6 +22,18 @@ pub(super) const LEADER_LOST: Scenario = Scenario {
     },
 };
 
+/// Only QUIC's packets delay the heartbeats, so this shows little over the simulator's TCP.
+pub(super) const FOLLOWERS_LOST: Scenario = Scenario {
+    name: "lagging-voter-and-followers-lost",
+    about: "the majority of five needs a voter whose link delays the heartbeats: no election discards the entries in flight",
+    plan: |seed| coarse(seed, 5),
+    play: |world| {
+        let lag = fall_behind(world, Operation::Get, 2_500_000, 200_000)?;
+        world.catch_up(&lag, Meanwhile::FollowersLost)?;
+        world.conclude()
+    },
+};
+
 pub(super) const LONG_LOG: Scenario = Scenario {
     name: "lagging-voter-with-long-log",
     about: "a new leader searches megabytes of log for what a voter lacks: the search leaves the slow link to the missing entries",

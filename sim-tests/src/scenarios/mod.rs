@@ -121,6 +121,7 @@ pub const ALL: &[Scenario] = &[
     many_nodes::THIRTY,
     many_nodes::BUSY_START,
     lagging_voter::LEADER_LOST,
+    lagging_voter::FOLLOWERS_LOST,
     lagging_voter::LONG_LOG,
     lagging_voter::FOLLOWER_STOPS,
     lagging_voter::QUORUM_LOST,

@@ -59,6 +59,13 @@ fn r9_bulk_data_does_not_starve_heartbeats() {
     play(scenario, Transport::Quic).unwrap();
 }
 
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn r12_elections_do_not_keep_a_voter_from_catching_up() {
+    let scenario = scenarios::find("lagging-voter-and-followers-lost").unwrap();
+    play(scenario, Transport::Quic).unwrap();
+}
+
 /// In these seeds a client has a spare connection to a node that has left, and would use it after the restart.
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
