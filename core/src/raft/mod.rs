@@ -20,7 +20,7 @@
 //! | [`propose`] | appends entries on the leader |
 //! | [`network`], [`deferral`] | outgoing RPCs, and which of them wait for the next one |
 //! | [`delivery`] | the tasks that send snapshots, with or without a quorum |
-//! | [`large_appends`] | the appends that an election must not discard |
+//! | [`large_requests`] | the requests that an election must not discard |
 //! | [`rpc`], [`accepted_cluster`], [`serve`] | RPC messages, which cluster may send them, and their handlers |
 //! | [`acknowledge`], [`reversions`] | when a follower replies, and which replies a leader must not count |
 //! | [`rollback`] | protection against a store that was restored from an older copy |
@@ -68,7 +68,7 @@ pub mod extension_state;
 mod format;
 pub(crate) mod fuzzing;
 mod journal;
-mod large_appends;
+mod large_requests;
 mod log_record;
 mod log_store;
 mod network;
@@ -104,7 +104,7 @@ use application::{Application, Progress};
 use checkpoints::Checkpoints;
 use compaction::Receivers;
 use delivery::Deliveries;
-use large_appends::LargeAppends;
+use large_requests::LargeRequests;
 use network::Network;
 use reversions::Reversions;
 use rollback::RollbackGuard;
@@ -214,7 +214,7 @@ struct LocalMember {
     receivers: Receivers,
     purges: Arc<compaction::Purges>,
     deliveries: Deliveries,
-    large_appends: LargeAppends,
+    large_requests: LargeRequests,
     reversions: Reversions,
     /// `None` without an extension.
     transfers: Option<Transfers>,
@@ -280,7 +280,7 @@ impl RaftHandle {
             receivers: receivers.clone(),
             purges: Arc::default(),
             deliveries: Deliveries::default(),
-            large_appends: LargeAppends::default(),
+            large_requests: LargeRequests::default(),
             reversions: Reversions::default(),
             transfers: checkpoints.clone().map(Transfers::new),
             is_stopping: watch::Sender::new(false),
@@ -327,7 +327,7 @@ impl RaftHandle {
             receivers,
             purges: network.purges.clone(),
             deliveries: network.deliveries.clone(),
-            large_appends: network.large_appends.clone(),
+            large_requests: network.large_requests.clone(),
             reversions: network.reversions.clone(),
             transfers: network.transfers.clone(),
             new_snapshot: Notify::new(),

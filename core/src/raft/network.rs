@@ -24,7 +24,7 @@ use super::accepted_cluster::AcceptedCluster;
 use super::compaction::{Purges, Receivers, Sending};
 use super::deferral::{Awaited, defer};
 use super::delivery::Deliveries;
-use super::large_appends::LargeAppends;
+use super::large_requests::{LargeRequests, Tracker};
 use super::log_store::{SavedSnapshot, size};
 use super::reversions::{ReversionCount, Reversions};
 use super::rpc::{AppendReply, Call, LogStatus, Reply, Request, RpcDecodeError, SnapshotChunk};
@@ -87,7 +87,7 @@ pub(super) struct Network {
     pub(super) receivers: Receivers,
     pub(super) purges: Arc<Purges>,
     pub(super) deliveries: Deliveries,
-    pub(super) large_appends: LargeAppends,
+    pub(super) large_requests: LargeRequests,
     pub(super) reversions: Reversions,
     pub(super) transfers: Option<Transfers>,
     pub(super) is_stopping: watch::Sender<bool>,
@@ -118,7 +118,7 @@ impl Network {
             addr: node.0,
             is_for_heartbeats: false,
             acknowledged: None,
-            has_responded: false,
+            tracker: self.large_requests.tracker(),
         }
     }
 }
@@ -133,8 +133,7 @@ pub(super) struct Client {
     is_for_heartbeats: bool,
     /// The end of the latest append that succeeded.
     acknowledged: Option<LogId>,
-    /// Whether the member has responded to the latest append.
-    has_responded: bool,
+    tracker: Tracker,
     reversions: ReversionCount,
 }
 
@@ -233,6 +232,8 @@ impl Client {
         };
         let sending = Duration::from_micros(request.len() as u64 * 1_000_000 / rate);
         let ttl = environment.raft_timeout(ttl) + sending;
+        let is_voter = !self.network.non_voters.contains(&self.target);
+        let in_flight = self.tracker.begin(request.len(), is_voter);
         let answer = self.network.peers.call(to, request, since, ttl);
         let mut is_stopping = self.network.is_stopping.subscribe();
         let answer = tokio::select! {
@@ -241,8 +242,9 @@ impl Client {
             // Openraft's tasks finish their requests even after a shutdown, and hold the stores meanwhile.
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
         };
-        let answer = answer.unwrap_or(Err(RpcFailure::TimedOut));
-        answer.map(|bytes| Reply::decode(&bytes))
+        let bytes = answer.unwrap_or(Err(RpcFailure::TimedOut))?;
+        in_flight.record_response(|| environment.now());
+        Ok(Reply::decode(&bytes))
     }
 }
 
@@ -291,10 +293,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
             self.network.timing.election_max
         };
         let first = previous.map_or(0, |previous| previous.index + 1);
-        // Rule R12. Retries to a dead member must not delay elections again and again.
-        let large = std::mem::take(&mut self.has_responded)
-            .then(|| self.network.large_appends.begin(&request.entries))
-            .flatten();
         let reply = tokio::select! {
             biased;
             // Rule R10. Openraft purges only once this request has ended.
@@ -303,10 +301,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
             }
             reply = untimed(self.call(Call::Append(request), RPCTypes::AppendEntries, ttl)) => reply?,
         };
-        self.has_responded = true;
-        if let Some(large) = large {
-            large.record_response(Environment::current().now());
-        }
         match reply {
             Reply::Append(AppendReply::Success) => {
                 if self.is_for_heartbeats {

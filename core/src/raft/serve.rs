@@ -129,7 +129,7 @@ impl LocalMember {
                 if let Some(rejection) = self.reject_incomplete_candidate(&request.from, &vote) {
                     return Ok(Reply::Vote(rejection));
                 }
-                if let Some(denial) = self.deny_during_large_appends() {
+                if let Some(denial) = self.deny_during_large_requests() {
                     return Ok(Reply::Vote(denial));
                 }
                 let response = self

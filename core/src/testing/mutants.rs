@@ -402,8 +402,8 @@ declare_mutants! {
     SlowMemberPinsLog = "slow-member-pins-log",
     /// The appends that search for the end of a member's log have the full size (rule R11).
     ProbesFillLink = "probes-fill-link",
-    /// A leader grants pre-votes while a large append is in flight (rule R12).
-    ElectionDiscardsAppend = "election-discards-append",
+    /// A leader grants pre-votes while a large request is in flight (rule R12).
+    ElectionDiscardsRequest = "election-discards-request",
     /// A large message that has begun holds up all small ones (rule R9).
     LargeMessageBlocksSmall = "large-message-blocks-small",
     /// A connection fills the queue of a slow link (rule R9).
