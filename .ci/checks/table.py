@@ -530,6 +530,10 @@ FULL = [
         "$fast_sim" replay --entities 835903731 --quiet
         # The timers of an outage become due together, and the recovery waits for them (I8).
         "$fast_sim" replay --entities 835903890 --quiet
+        # Two voters take turns as the leader while a third receives the entities (R12).
+        "$fast_sim" replay --entities 230 --drill voter-behind --transport quic --quiet
+        # The log's fsync fails at the end of a transfer, when raft waits for no write (I8).
+        "$fast_sim" replay --entities 290345139 --quiet
         "$fast_sim" check-determinism --entities --from "$seed" --seeds 4
         "$fast_sim" run --entities --seeds "$seed..$quic" --jobs "$cores" --require-reached
         "$fast_sim" run --entities --seeds "$quic..$((seed + count))" --jobs "$cores" --transport quic""",

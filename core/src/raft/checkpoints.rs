@@ -3,8 +3,6 @@
 use std::io;
 use std::sync::Arc;
 
-use super::Failure;
-use super::application::Progress;
 use super::extension_state::ExtensionState;
 use super::log_store::Stores;
 use crate::runtime::Environment;
@@ -34,14 +32,10 @@ impl Checkpoints {
     pub(super) async fn open(
         state: Arc<dyn ExtensionState>,
         stores: Stores,
-        progress: Arc<Progress>,
-        failure: Failure,
+        on_failure: impl Fn(String) + Send + Sync + 'static,
     ) -> io::Result<Self> {
         blocking(move || {
-            let volume = stores.open_volume(move |reason| {
-                progress.close();
-                failure.record(reason);
-            });
+            let volume = stores.open_volume(on_failure);
             state.open(volume.clone(), stores.end())?;
             Ok(Self {
                 state,

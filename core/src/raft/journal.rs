@@ -6,6 +6,7 @@
 //! An I/O error is final, because the disk's contents are unknown afterwards: nothing is retried, all waiters fail, and raft
 //! stops.
 
+use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::cleaner::Cleaner;
 use super::log_record::{Head, LogRecord};
+use super::transfer::lock;
 use super::types::LogId;
 use crate::runtime::{Environment, Worker};
 use crate::testing::mutants::{Mutant, mutated};
@@ -39,6 +41,16 @@ pub(super) struct Journal {
     pub(super) snapshots: Mutex<()>,
     /// Recent times to make a batch durable.
     sync_latencies: Mutex<RecentDurations>,
+    /// Gets the first error.
+    on_failure: Mutex<Option<OnFailure>>,
+}
+
+struct OnFailure(Box<dyn FnOnce(String) + Send>);
+
+impl fmt::Debug for OnFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnFailure")
+    }
 }
 
 /// What is not yet on the disk.
@@ -208,6 +220,15 @@ impl Journal {
             thread: Mutex::default(),
             snapshots: Mutex::default(),
             sync_latencies: Mutex::default(),
+            on_failure: Mutex::default(),
+        }
+    }
+
+    /// Sets the function that gets the first error. Raft alone would miss the error of a write that it has not requested, such as
+    /// a probe or the sync before a checkpoint.
+    pub(super) fn on_failure(&self, report: impl FnOnce(String) + Send + 'static) {
+        if !mutated(Mutant::FailedLogUnnoticed) {
+            *lock(&self.on_failure) = Some(OnFailure(Box::new(report)));
         }
     }
 
@@ -450,14 +471,19 @@ impl Journal {
         Ok(*self.writer().log.segments().start())
     }
 
-    /// Stops the journal permanently and fails all waiters.
+    /// Stops the journal permanently, reports the error and fails all waiters.
     pub(super) fn fail(&self, error: &io::Error) -> Failure {
         let mut queue = self.queue();
         queue.is_writing = false;
+        let is_first = queue.failed.is_none();
         let failure = queue.failed.get_or_insert_with(|| Failure::new(error));
         let failure = failure.clone();
         let left = std::mem::take(&mut queue.batch);
         drop(queue);
+        let report = lock(&self.on_failure).take();
+        if let Some(OnFailure(report)) = report.filter(|_| is_first) {
+            report(failure.text.to_string());
+        }
         for ack in left.acks {
             let _ = ack.send(Err(failure.clone()));
         }

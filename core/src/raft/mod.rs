@@ -262,11 +262,18 @@ impl RaftHandle {
         let accepted = AcceptedCluster::new(stores.clone());
         let receivers = Receivers::default();
         let (progress, failure) = (Arc::new(Progress::default()), Failure::default());
+        let stop = {
+            let (progress, failure) = (progress.clone(), failure.clone());
+            move |reason| {
+                progress.close();
+                failure.record(reason);
+            }
+        };
+        stores.on_failure(stop.clone());
         let unreadable = |error: std::io::Error| RaftStartError::Store(error.to_string());
         let checkpoints = match state.extension() {
             Some(state) => {
-                let (progress, failure) = (progress.clone(), failure.clone());
-                let opened = Checkpoints::open(state, stores.clone(), progress, failure);
+                let opened = Checkpoints::open(state, stores.clone(), stop);
                 Some(opened.await.map_err(unreadable)?)
             }
             None => None,

@@ -320,6 +320,8 @@ declare_mutants! {
     HungDiskUnnoticed = "hung-disk-unnoticed",
     /// The umask decides who can read a data directory.
     FilesFollowUmask = "files-follow-umask",
+    /// A log that has failed stops the node only when raft next writes to it.
+    FailedLogUnnoticed = "failed-log-unnoticed",
     /// An idle log is never synced (rule M20).
     IdleDiskUnprobed = "idle-disk-unprobed",
     /// A leader whose disk hangs keeps leading (rule M20).

@@ -202,6 +202,13 @@ impl Stores {
         lock(&self.volume).clone()
     }
 
+    /// Sets the function that gets the error with which the log fails.
+    pub(super) fn on_failure(&self, report: impl FnOnce(String) + Send + 'static) {
+        if let Some(durable) = &self.durable {
+            durable.journal.on_failure(report);
+        }
+    }
+
     /// Waits until all changes so far are durable.
     pub(super) async fn sync(&self) -> io::Result<()> {
         match &self.durable {

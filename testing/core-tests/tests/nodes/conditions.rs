@@ -1,4 +1,4 @@
-//! Nodes that cannot do their work: conditions, disks that hang, and hooks that fail.
+//! Nodes that cannot do their work: conditions, disks that hang or fail, and hooks that fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -200,6 +200,25 @@ fn m20_probes_do_not_make_an_idle_log_grow() {
         sleep(25 * SECOND).await;
         assert!(disk.operations() > operations);
         assert_eq!(disk.used(), used);
+    });
+}
+
+/// Raft does not wait for a probe, so it does not learn of the error.
+#[test]
+fn a_node_stops_if_its_idle_log_cannot_be_synced() {
+    simulate(async {
+        let (mut world, disk) = (World::new(5), SimDisk::new());
+        world
+            .start_with(1, Storage::simulated(disk.clone()), |builder| {
+                builder.bootstrap_expect(1)
+            })
+            .await;
+        all_settle(&world).await;
+        sleep(5 * SECOND).await;
+        disk.fail_sync_at(disk.operations());
+        let node = &world.node(1).cluster;
+        until("it stops", || node.failure().is_some()).await;
+        assert!(node.failure().unwrap().contains("cannot be written"));
     });
 }
 
