@@ -534,6 +534,8 @@ FULL = [
         "$fast_sim" replay --entities 230 --drill voter-behind --transport quic --quiet
         # The log's fsync fails at the end of a transfer, when raft waits for no write (I8).
         "$fast_sim" replay --entities 290345139 --quiet
+        # A voter campaigns while it is being removed, so only the leader's engine sees its term (L6a).
+        "$fast_sim" replay --entities 334296736 --quiet
         "$fast_sim" check-determinism --entities --from "$seed" --seeds 4
         "$fast_sim" run --entities --seeds "$seed..$quic" --jobs "$cores" --require-reached
         "$fast_sim" run --entities --seeds "$quic..$((seed + count))" --jobs "$cores" --transport quic""",

@@ -143,7 +143,7 @@ pub struct Engine {
     abandoning: bool,
 
     leadership: Leadership,
-    /// Newest term seen anywhere: in raft, in pings, in pongs.
+    /// Newest term seen in raft or in a ping (rule L6a).
     newest_term: Term,
     /// The cluster that `newest_term` belongs to.
     term_cluster: Option<ClusterId>,

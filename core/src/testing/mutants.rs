@@ -56,6 +56,8 @@ declare_mutants! {
     CommitWithoutLeaseWait = "commit-without-lease-wait",
     /// The leader keeps granting leases although no quorum responds (rule L3).
     GrantWithoutQuorum = "grant-without-quorum",
+    /// A newer term in a pong stops the leader, although raft may never elect another (rule L6a).
+    PongDeposesLeader = "pong-deposes-leader",
     /// Epochs are computed from the pending proposal instead of the committed map (rule P2).
     EpochsFromPending = "epochs-in-entry",
     /// Snapshots omit the pending proposal (rule P3).

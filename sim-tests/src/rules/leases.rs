@@ -1,7 +1,7 @@
 //! Rules L0 to L7.
 
 use funk::engine::message::{Grant, Ping};
-use funk::engine::{Input, Message, NodeState};
+use funk::engine::{Input, Leadership, Message, NodeState};
 use funk::ids::{BootId, LogIndex, Term};
 use funk::log_message::LogMessage;
 use funk::time::Time;
@@ -357,6 +357,23 @@ pub(super) fn l6_a_leader_without_a_quorum_stops_acting() {
     assert_eq!(harness.seats[0].engine.state(), NodeState::Resharding);
     let due = harness.seats[0].engine.poll_timeout();
     assert!(due.is_none_or(|due| due > harness.now), "and does not spin");
+}
+
+/// Raft has removed the candidate, so no other node learns its term from raft.
+pub(super) fn l6a_a_leader_continues_when_a_failed_candidate_responds() {
+    let mut harness = Harness::settled(3, 3);
+    let candidacy = Leadership {
+        term: Term(harness.term.0 + 1),
+        leader: None,
+        is_leader: false,
+    };
+    harness.input(2, Input::Leadership(candidacy));
+    harness.run(timing().lease * 2);
+    assert!(harness.is_leased(0) && harness.is_leased(1));
+    assert!(!harness.is_leased(2), "it rejects grants of an older term");
+    harness.elect(0);
+    harness.run(timing().lease);
+    assert!((0..3).all(|at| harness.is_leased(at)));
 }
 
 pub(super) fn l5a_an_owner_that_responds_before_its_lease_expires_keeps_its_shards() {

@@ -100,7 +100,8 @@ rules! {
         l5_a_node_that_lags_is_excused_and_gets_no_grant_before_the_map_without_it_is_in_force,
         l5_a_node_that_answers_again_before_it_is_excused_keeps_its_lease,
         l5a_an_owner_that_responds_before_its_lease_expires_keeps_its_shards,
-        l6_a_leader_without_a_quorum_stops_acting;
+        l6_a_leader_without_a_quorum_stops_acting,
+        l6a_a_leader_continues_when_a_failed_candidate_responds;
     adaptive: l7_longer_leases_stand_in_the_log_before_they_are_granted,
         l7_once_long_leases_have_lapsed_the_log_says_less,
         l7_a_leader_with_very_short_leases_can_slow_down,

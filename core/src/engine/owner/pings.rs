@@ -61,7 +61,10 @@ impl Engine {
         if self.cluster != Some(pong.cluster) {
             return self.counters.add("pongs of another cluster");
         }
-        self.observe_term(pong.term);
+        // Rule L6a: the pong's term may be a failed candidate's, which raft never hears of.
+        if mutated(Mutant::PongDeposesLeader) {
+            self.observe_term(pong.term);
+        }
         if from.instance.boot != pong.boot {
             return self.counters.add("pongs of another run");
         }
