@@ -3,7 +3,7 @@
 // Neither depends on the other. npm would look such a dependency up in the registry, where anyone could own these names.
 // `.ci/tool release.publish` adds the dependencies once it has published the programs.
 import { execFileSync } from 'node:child_process';
-import { chmodSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { chmodSync, copyFileSync, cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
 import { fileURLToPath } from 'node:url';
@@ -53,6 +53,7 @@ function libc() {
 const { platform, arch } = process;
 const native = { name: `${sdk.name}-${platform}-${arch}`, version, description: `The program funk for ${platform} on ${arch}`, license: sdk.license };
 pack({ ...native, repository: sdk.repository, os: [platform], cpu: [arch], libc: libc(), preferUnplugged: true }, (stage) => {
-  cpSync(program, join(stage, 'funk'), { dereference: true });
+  // The program may be a symbolic link, which `cpSync` of Node 22 takes for a directory.
+  copyFileSync(program, join(stage, 'funk'));
   chmodSync(join(stage, 'funk'), 0o755);
 });
