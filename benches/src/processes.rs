@@ -32,6 +32,13 @@ pub(crate) fn own_program() -> Result<PathBuf, Failure> {
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(WORKSPACE).kill_on_drop(true);
+    // `cargo run` sets these for this program. The build script of ring watches them, so all that depends on it would be built again.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
     cargo
 }
 
