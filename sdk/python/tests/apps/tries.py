@@ -278,8 +278,9 @@ async def unmarked(job: AsyncJob[int]) -> None:
 
         await job.step(name, action, **options)
 
-    for name in ("first", "second", long_name):
-        await step(name)
+    await step("first")
+    await step("second", limit=None, timeout=None, attempts=None)
+    await step(long_name)
     await step("options", timeout=DAY)
     note(job, "own")
     await step("changed")
