@@ -258,6 +258,7 @@ fn w19_a_step_that_ends_without_a_commit_frees_its_place_while_its_job_runs() {
 
 /// The owner ends a race with a commit, during which its steps still run. So a loser can ask for a place after it has lost.
 #[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn w19_a_step_that_is_dropped_at_any_moment_frees_its_place() {
     on_both_stores(async |world| {
         for (is_race, hangs) in [(true, true), (true, false), (false, true), (false, false)] {
