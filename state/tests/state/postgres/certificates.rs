@@ -105,19 +105,22 @@ const CHAINS: &str = r#"
         openssl x509 -req -in $1.csr -extfile ext -out $1.crt $4
     }
     chain() {
-        sign $1-root root "$2" "-signkey $1-root.key -days ${5:-9}"; cp $1-root.crt $1.ca; issuer=$1-root; : >$1-middle.crt
+        sign $1-root root "$2" "-signkey $1-root.key ${5:--days 9}"; cp $1-root.crt $1.ca; issuer=$1-root; : >$1-middle.crt
         [ "$3" = - ] || { sign $1-middle middle "$3" "-CA $issuer.crt -CAkey $issuer.key -CAcreateserial"; issuer=$1-middle; }
         sign $1 leaf "subjectAltName=DNS:db.example $4" "-CA $issuer.crt -CAkey $issuer.key -CAcreateserial"
         cat $1.crt $1-middle.crt >$1.chain
     }
     ca=basicConstraints=critical,CA:true
+    # Newer versions of OpenSSL reject a negative number of days, and older ones take no dates.
+    expired="-days -1"
+    if openssl x509 -help 2>&1 | grep -q not_after; then expired="-not_before 20200101000000Z -not_after 20200102000000Z"; fi
     chain good "$ca,pathlen:1 keyUsage=keyCertSign" $ca "keyUsage=digitalSignature extendedKeyUsage=serverAuth"
     chain root-by-usage keyUsage=keyCertSign - ""
     chain permitted "$ca nameConstraints=critical,permitted;DNS:db.example" - ""
     chain file-completes $ca $ca ""; cp file-completes.crt file-completes.chain; cat file-completes-middle.crt >>file-completes.ca
-    chain renewed $ca - "" -1
+    chain renewed $ca - "" "$expired"
     openssl x509 -in renewed-root.crt -signkey renewed-root.key -days 9 >>renewed.ca
-    chain expired-root $ca - "" -1
+    chain expired-root $ca - "" "$expired"
     chain leaf-as-root basicConstraints=CA:false - ""
     chain unmarked-root subjectKeyIdentifier=hash - ""
     chain too-long $ca,pathlen:0 $ca ""
