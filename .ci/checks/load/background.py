@@ -31,8 +31,6 @@ RECEIVERS, SENDER_RATE = 500, 25
 IMPORT_RATE = 5000
 # For so long, requests are timed before a burst.
 BASELINE_SECONDS = 3
-# Rule E32 lets each node start so many handlers in the time that a request takes.
-PLACES = 8
 PROBES = ("timer", "message", "job")
 # The four workers of each program take 40 ms for a pooled request or message.
 POOL_CAPACITY = NODES * 100
@@ -184,23 +182,19 @@ async def burst(setup: Setup, prepare: Callable[[Counters, int, float], Awaitabl
                 await asyncio.sleep(at - time.time())
             seen = await watch_beside_requests(cluster, at, WARM_UP + size)
     before, median, p99 = latency_ms(alone, 50), latency_ms(seen.beside, 50), latency_ms(seen.beside, 99)
-    share, latest, target_median = seen.rate / rate_alone, max(seen.lateness.values()), max(2 * before, before + 10)
-    # A median above its target counts as the target. Otherwise slow requests would excuse a slow burst.
-    started = seen.rate / NODES * min(median, target_median) / 1000
     result = (
-        f"{seen.rate:,.0f}/s, {share:.2f} of their rate alone, {started:.1f} on each node in a request's time; {failures(seen.beside)} requests failed, "
+        f"{seen.rate:,.0f}/s, {seen.rate / rate_alone:.2f} of their rate alone; {failures(seen.beside)} requests failed, "
         f"their median went from {before:.0f} to {median:.0f} ms, p99 is {p99:.0f} ms; late by at most: "
     )
     result += ", ".join(f"a {name} {seconds:.2f} s" for name, seconds in seen.lateness.items())
+    share, latest = seen.rate / rate_alone, max(seen.lateness.values())
     result += missed({
         "0.6 of the rate": share >= 0.6,
-        "the median": median <= target_median,
+        "the median": median <= max(2 * before, before + 10),
         "a p99 of 100 ms": p99 <= 100,
         "a lateness of 1 s": latest <= 1,
     })
-    # Alone, the processor limits a burst. Beside requests, the latency of commits does too, so the share falls with a slower disk.
-    keeps_pace = share >= 0.25 or started >= PLACES
-    return result, failures(seen.beside) == 0 and keeps_pace and p99 <= 1000 and latest <= 2
+    return result, failures(seen.beside) == 0 and share >= 0.25 and p99 <= 1000 and latest <= 2
 
 
 async def saturated(setup: Setup) -> Result:
