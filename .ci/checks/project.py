@@ -16,15 +16,8 @@ TOOL = (sys.executable, str(ROOT / ".ci/tool"))
 # Variables for a build that no later change of the source reuses. A panic names its line without debug information, too.
 SINGLE_BUILD = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_PROFILE_TEST_DEBUG": "0", "CARGO_PROFILE_RELEASE_DEBUG": "0"}
 
-# The released commits, oldest first.
-RELEASES = (
-    "7b1e7f90d96fb3b77315d49b76543933e74c0a48",
-    "98a61c3ed1c221b8b9f7e670ae0a99aa494eb3dc",
-    "f53d3f0f81af7d87042f96190686148804431c99",
-    "0335000aac7ee18fc8dfcdc84fce4d6cac3d6382",
-    "41845201c176b5aabef611cda860872dbeb94d4d",
-    "28f5dc82127bfd841864cccd42887428e7627e07",
-)
+# The baseline of all checks of upgrades.
+LAST_RELEASE = "1fff404f2bac921dc91ae1b1f451d0984c700fea"
 
 
 def set_build_environment() -> None:
@@ -38,8 +31,8 @@ def set_build_environment() -> None:
         os.environ.setdefault("CARGO_INCREMENTAL", "0")
 
 
-def workspace_version() -> str:
-    return str(tomllib.loads((ROOT / "Cargo.toml").read_text(encoding="utf-8"))["workspace"]["package"]["version"])
+def workspace_version(tree: Path = ROOT) -> str:
+    return str(tomllib.loads((tree / "Cargo.toml").read_text(encoding="utf-8"))["workspace"]["package"]["version"])
 
 
 def files(*patterns: str) -> list[str]:

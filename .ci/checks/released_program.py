@@ -1,11 +1,11 @@
-"""Builds the program of a release from its commit, unless it is there already. Prints its path."""
+"""Builds the program of the last release from its commit, unless it is there already. Prints its path."""
 
-import argparse
 import tempfile
 from pathlib import Path
 
+from .arguments import parser_of
 from .commands import run
-from .project import RELEASES, TARGET, export_commit
+from .project import LAST_RELEASE, TARGET, export_commit
 
 # As in today's tests, only the core and the loops over every byte are optimised.
 OPTIMISED = ("funk", "crc32c", "quinn-proto", "ring")
@@ -25,10 +25,8 @@ def build(commit: str) -> Path:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog=".ci/tool released_program", description=__doc__)
-    commits = {commit[:8]: commit for commit in RELEASES}
-    parser.add_argument("commit", nargs="?", default=RELEASES[-1][:8], choices=commits, help="default: the last release")
-    print(build(commits[parser.parse_args().commit]))
+    parser_of(__doc__).parse_args()
+    print(build(LAST_RELEASE))
 
 
 if __name__ == "__main__":

@@ -262,7 +262,7 @@ INTEGRATIONS = "--package funk-example-grpc --package funk-example-opentelemetry
 # For tests that must not skip themselves.
 STRICT_TESTS = f"CI=true {TESTS}"
 UPGRADE_TESTS = f"""{STRICT_TESTS} --test process_faults -- --ignored --nocapture upgrade::
-{STRICT_TESTS} --test program -- --ignored --nocapture upgrade:: kinds::"""
+{STRICT_TESTS} --test program -- --ignored --nocapture upgrade::"""
 
 FULL = [
     build(
@@ -417,10 +417,10 @@ FULL = [
     full(
         "step-limits",
         "a provider sees the limit of the mail example in each language: through faults, and at least 90 % of it under a backlog",
-        """.ci/tool step_limits python "$optimised" --released "$released"
-        .ci/tool step_limits typescript "$optimised" --released "$released"
+        """.ci/tool step_limits python "$optimised"
+        .ci/tool step_limits typescript "$optimised"
         .ci/tool step_limits rust "$examples/mail" """,
-        load=Load.IDLE, after=("build", "optimised", "released"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
+        load=Load.IDLE, after=("build", "optimised"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
         paths=(".ci/checks/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
     ),
     full(
@@ -469,14 +469,6 @@ FULL = [
         .ci/tool sdks.released "$funk" upgrade""",
         load=Load.CLOCK, after=("build", "released"), tests=PROGRAM, paths=(*PYTHON_SDK, *TYPESCRIPT_SDK, PROGRAMS),
         tools=("postgresql", "node"),
-    ),
-    full(
-        "protocol-upgrade",
-        "the upgrade of nodes and proxies from 0.1.2, whose file of entities has the older format",
-        f"""FUNK_RELEASED_PROGRAM=$(.ci/tool released_program 41845201)
-        export FUNK_RELEASED_PROGRAM FUNK_RELEASED_VERSION=6
-        {UPGRADE_TESTS}""",
-        load=Load.IDLE, after=("build",), tests=PROGRAM, tools=("postgresql",),
     ),
     full(
         "properties",
@@ -604,7 +596,7 @@ FULL = [
     ),
     full(
         "packages",
-        "the crates and both SDKs install from local registries and run, and so does a git dependency; code written for the first release",
+        "the crates and both SDKs install from local registries and run, and so does a git dependency",
         """.ci/tool release.outside
         folder=$(mktemp -d)
         trap 'rm -rf "$folder"' EXIT
@@ -625,10 +617,11 @@ FULL = [
         load=Load.IDLE, uses=PROGRAM, paths=(".ci/checks/platforms.py", PROGRAMS), tools=("aarch64-linux-gnu-gcc", "qemu-aarch64"),
     ),
     full(
-        "compatibility",
-        "the public API against each release, with cargo-semver-checks",
-        ".ci/tool compatibility",
-        load=Load.PROCESSOR, uses=LIBRARIES, paths=(".ci/checks/compatibility.py",),
+        "released-manual",
+        "the programs of the last release's manual build and run on this tree, after the changelog's upgrade steps and nothing else",
+        '.ci/tool released_manual "$funk"',
+        load=Load.CLOCK, after=("build",), uses=(*PROGRAM, *LIBRARIES), tools=("node",),
+        paths=(".ci/checks/released_manual", "CHANGELOG.md", *PYTHON_SDK, *TYPESCRIPT_SDK),
     ),
     full(
         "fuzz",

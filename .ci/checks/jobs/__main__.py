@@ -13,10 +13,10 @@ from dataclasses import replace
 from ..arguments import absolute, parser_of, require_program
 from ..commands import Failed, expect
 from ..processes import TIMEOUT
-from ..project import RELEASES
+from ..project import LAST_RELEASE
 from ..seeds import seed_random
 from .driver import Play, Rules, play_all
-from .generator import Api, generate
+from .generator import generate
 from .history import Violation
 from .pinned import PINNED, read_pinned
 from .proxies import Faults, Proxies, software, started
@@ -35,14 +35,11 @@ SIMULATED_PATIENCE = 200
 class Runner:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
-        self.api = Api.UPGRADE if options.upgrade_from else Api.RELEASED if options.released_api else Api.CURRENT
         patience = options.patience or (SIMULATED_PATIENCE if options.language == "rust" else 2 * TIMEOUT)
-        self.rules = Rules(patience, can_resume=self.api is Api.CURRENT, has_old_nodes=self.api is Api.UPGRADE)
+        self.rules = Rules(patience)
         if options.language != "rust":
-            self.second = software(options.program, options.language, RELEASES[-1] if options.released_sdk else None)
-            self.first = software(options.upgrade_from, options.language, RELEASES[-1]) if options.upgrade_from else self.second
-        if options.upgrade_from:
-            self.rules = replace(self.rules, can_resume=not options.released_sdk)
+            self.second = software(options.program, options.language, LAST_RELEASE if options.released_sdk else None)
+            self.first = software(options.upgrade_from, options.language, LAST_RELEASE) if options.upgrade_from else self.second
 
     def batches(self, pinned: dict[str, Json], seeds: range) -> Iterator[tuple[int, dict[str, Json]]]:
         """The scenarios of each cluster, with its seed."""
@@ -52,8 +49,9 @@ class Runner:
             yield seeds.start, pinned
             pinned = {}
         size = SIMULATED_BATCH if is_simulated else BATCH
+        must_deploy = bool(self.options.upgrade_from)
         for first in seeds[::size]:
-            yield first, pinned | {f"seed {seed}": generate(seed, self.api) for seed in range(first, min(first + size, seeds.stop))}
+            yield first, pinned | {f"seed {seed}": generate(seed, must_deploy) for seed in range(first, min(first + size, seeds.stop))}
             pinned = {}
 
     def run(self, scenarios: list[Json], seed: int, rules: Rules) -> list[Play]:
@@ -66,7 +64,7 @@ class Runner:
                 return plays
         faults = Faults.ROLLING_RESTART if options.upgrade_from else Faults.CHAOS if options.chaos else Faults.OUTAGE
         with started(self.first) as cluster:
-            return play_all(Proxies(cluster, self.second, faults, has_filters=self.api is not Api.RELEASED), scenarios, rules)
+            return play_all(Proxies(cluster, self.second, faults), scenarios, rules)
 
     def check(self, named: dict[str, Json], seed: int) -> Counter[str]:
         """Runs one batch, and returns how many events of each type it had."""
@@ -98,17 +96,15 @@ def main() -> None:
     parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job that is not at rest may do nothing")
     parser.add_argument("--moves", action="store_true", help="for Rust: has only planned moves, which must repeat no try")
     parser.add_argument("--chaos", action="store_true", help="for an SDK: kills single nodes and deploys by a rolling restart, in place of one outage")
-    parser.add_argument("--released-sdk", action="store_true", help="uses the SDK of the last release throughout; it needs one of the next two flags")
-    parser.add_argument("--released-api", action="store_true", help="generates only what can be written against 0.1.3, and runs nothing pinned")
+    parser.add_argument("--released-sdk", action="store_true", help="uses the SDK of the last release throughout")
     parser.add_argument("--upgrade-from", type=absolute, metavar="FUNK", help="begins with this program and the released SDK, and upgrades both")
     options = parser.parse_args()
     require_program(parser, options.program)
     if options.language == "rust" and (options.chaos or options.released_sdk or options.upgrade_from):
         parser.error("--chaos, --released-sdk and --upgrade-from are for the SDKs")
-    if options.released_sdk and not (options.released_api or options.upgrade_from):
-        parser.error("--released-sdk needs --released-api or --upgrade-from")
     first, runner = seed_random(default=0), Runner(options)
-    pinned = read_pinned(options.pinned, options.only) if runner.api is Api.CURRENT else {}
+    # A pinned scenario may show a bug that the last release has.
+    pinned = {} if options.released_sdk or options.upgrade_from else read_pinned(options.pinned, options.only)
     count = 0 if options.only else options.count
     expect(pinned or count, "there is no scenario to run")
     events = Counter[str]()

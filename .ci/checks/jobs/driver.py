@@ -66,10 +66,6 @@ class Target(Protocol):
 @dataclass(frozen=True)
 class Rules:
     patience: float
-    # Whether the interpreter has the API to resume jobs.
-    can_resume: bool = True
-    # Nodes and SDKs of 0.1.3 keep no failed job, list no unread signal, and start no job anew for a late event (W15).
-    has_old_nodes: bool = False
 
 
 class Play:
@@ -111,7 +107,7 @@ class Play:
             yield
         history = History(self.events, self.ledger)
         Steps(self.scenario, history).check(self.target.is_undisturbed)
-        self.resting = Lifecycle(self.scenario, history, self.rules.has_old_nodes).resting_states()
+        self.resting = Lifecycle(self.scenario, history).resting_states()
 
     def await_trigger(self, when: int | str | None = None) -> Iterator[None]:
         """Returns at the trigger of an order, or when the job is at rest."""
@@ -151,13 +147,13 @@ class Play:
         if self.resting and not any(state.has_job for state in self.resting):
             is_failed, is_unread = self.key in listed["failed"], self.key in listed["unread"]
             require(any(is_failed == (state.phase is Phase.KEPT) for state in self.resting), "obligation", f"listed as failed: {is_failed}")
-            require(self.rules.has_old_nodes or any(is_unread == bool(state.left) for state in self.resting), "conservation", f"listed as unread: {is_unread}")
+            require(any(is_unread == bool(state.left) for state in self.resting), "conservation", f"listed as unread: {is_unread}")
 
     def wind_up(self, listed: dict[str, set[str]] | None) -> Iterator[None]:
         """Shows whether the job was kept, and where each signal is."""
         if listed is not None:
             self.check_listing(listed)
-        for commands in [["resume"]] * self.rules.can_resume + [["cancel"], ["take"]]:
+        for commands in (["resume"], ["cancel"], ["take"]):
             yield from self.send(commands)
             yield from self.await_trigger()
 

@@ -19,7 +19,7 @@ PATIENCE = 30
 def run(nodes: Software, scenarios: list[Json]) -> list[Play]:
     has_deploy = any(order["do"] == DEPLOY for scenario in scenarios for order in scenario["world"])
     with started(nodes) as cluster:
-        return play_all(Proxies(cluster, nodes, Faults.OUTAGE if has_deploy else Faults.NONE, has_filters=True), scenarios, Rules(PATIENCE))
+        return play_all(Proxies(cluster, nodes, Faults.OUTAGE if has_deploy else Faults.NONE), scenarios, Rules(PATIENCE))
 
 
 def main() -> None:

@@ -1,6 +1,5 @@
 """Generates a scenario from a seed. Signals and events have few names, so that orders and waits meet."""
 
-import enum
 import itertools
 import random
 from collections.abc import Mapping
@@ -19,24 +18,14 @@ TIMEOUTS = (0.05, 0.3)
 KEYS = (None, "a", "ä &/")
 
 
-class Api(enum.Enum):
-    """What a scenario may use."""
-
-    CURRENT = enum.auto()
-    # What can be written against 0.1.3.
-    RELEASED = enum.auto()
-    # What 0.1.3 also runs correctly, up to the order `deploy`.
-    UPGRADE = enum.auto()
-
-
 class Generator:
-    def __init__(self, seed: int, api: Api) -> None:
-        self.random, self.api = random.Random(seed), api
+    def __init__(self, seed: int, must_deploy: bool) -> None:
+        self.random = random.Random(seed)
         self.numbers = itertools.count(1)
         self.signals: tuple[str, ...] = SIGNALS
         self.events: tuple[str, ...] = EVENTS
         self.awaited = set[str]()
-        self.has_deploy = api is Api.UPGRADE or self.chance(0.3)
+        self.has_deploy = must_deploy or self.chance(0.3)
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share
@@ -53,35 +42,33 @@ class Generator:
     def timeout(self, share: float) -> Json:
         return {"timeout": self.random.choice(TIMEOUTS)} if self.chance(share) else {}
 
-    def plan(self, end: str, is_alone: bool, is_in_race: bool) -> str:
-        may_write = {Api.CURRENT: True, Api.RELEASED: is_alone, Api.UPGRADE: is_alone and not is_in_race and end == "return"}[self.api]
-        writes = self.pick({"": 4, "write": 3, "add": 2, "write commit": 0.5, "write commit add": 0.5}) if may_write else ""
+    def plan(self, end: str) -> str:
+        writes = self.pick({"": 4, "write": 3, "add": 2, "write commit": 0.5, "write commit add": 0.5})
         pause = self.pick({"": 5, "delay": 2, "hold": 2})
-        last = "write" if may_write and pause and self.chance(0.3) else ""
+        last = "write" if pause and self.chance(0.3) else ""
         return " ".join(filter(None, [writes, pause, last, end]))
 
-    def step(self, is_alone: bool, is_in_race: bool = False, failing: float = 0.35) -> Json:
+    def step(self, is_in_race: bool = False, failing: float = 0.35) -> Json:
         options: Json = {"migrate": True} if self.chance(0.4) else {}
-        if self.chance(0.35) and (self.api is Api.CURRENT or not is_in_race):
+        if self.chance(0.35):
             options["attempts"] = self.random.randint(1, 3)
-        if self.api is Api.CURRENT:
-            options |= self.timeout(0.15)
-            if "attempts" in options and self.chance(0.3):
-                options["retry"] = self.random.randint(1, 3)
+        options |= self.timeout(0.15)
+        if "attempts" in options and self.chance(0.3):
+            options["retry"] = self.random.randint(1, 3)
         hangs = 4 if is_in_race or "timeout" in options else 0
         ends = [self.pick({"throw": 6, "hang": hangs, "give_up": 0.5}) for _ in range(self.random.randint(1, 3) * self.chance(failing))]
         ends += ["return"] * (not ends or self.chance(0.8))
-        return {"op": "step", "name": self.name("s"), "tries": [self.plan(end, is_alone, is_in_race) for end in ends], **options}
+        return {"op": "step", "name": self.name("s"), "tries": [self.plan(end) for end in ends], **options}
 
-    def race(self, is_alone: bool) -> Json:
+    def race(self) -> Json:
         count = self.pick({0: 4, 1: 4, 2: 2})
-        steps = [self.step(is_alone and count == 1, is_in_race=True, failing=0.6) for _ in range(count)]
+        steps = [self.step(is_in_race=True, failing=0.6) for _ in range(count)]
         return {"op": "race", "name": self.name("r"), "signals": self.some(self.signals, 0.45), "events": self.some(self.events, 0.3), "steps": steps}
 
     def wait(self, sort: str, depth: int, is_alone: bool) -> Block:
         unused = [name for name in self.signals if name not in self.awaited]
         if sort == "race":
-            wait = self.race(is_alone)
+            wait = self.race()
         elif sort == "wait" and unused:
             wait = {"op": "wait", "name": self.random.choice(unused)}
             self.awaited.add(wait["name"])
@@ -97,7 +84,7 @@ class Generator:
     def catch(self, depth: int, is_alone: bool, may_wait: bool) -> Json:
         if self.chance(0.4):
             return {"op": "catch", "body": self.block(2, depth - 1, is_alone, may_wait), "handler": self.block(2, depth - 1, is_alone, may_wait)}
-        step = self.step(is_alone, failing=1)
+        step = self.step(failing=1)
         return {"op": "catch", "body": [step], "handler": self.block(2, depth - 1, is_alone, may_wait) + [step] * self.chance(0.3)}
 
     def operation(self, depth: int, is_alone: bool, may_wait: bool) -> Block:
@@ -108,7 +95,7 @@ class Generator:
         operation: Json
         match sort := self.pick(weights):
             case "step":
-                operation = self.step(is_alone)
+                operation = self.step()
             case "update":
                 operation = {"op": sort, "name": self.name("s"), "tries": ["add throw"] * self.chance(0.25) + ["add return"]}
             case "restart":
@@ -129,15 +116,13 @@ class Generator:
     def block(self, most: int, depth: int, is_alone: bool = True, may_wait: bool = True) -> Block:
         return [each for _ in range(self.random.randint(1, most)) for each in self.operation(depth, is_alone, may_wait)]
 
-    def order(self, scenario: Json, is_before_upgrade: bool) -> Json:
+    def order(self, scenario: Json) -> Json:
         used = list(operations(scenario["job"] + scenario.get("failed", [])))
         signals = [name for each in used for name in each.get("signals", [each["name"]] if each["op"] == "wait" else [])]
         events = [name for each in used for name in each.get("events", [each["name"]] if each["op"] == "event" else [])]
         signal, event = f"signal {self.random.choice([*signals * 3, *SIGNALS])}", f"event {self.random.choice([*events * 3, *EVENTS])}"
         weights: dict[tuple[str, ...], float] = {(signal,): 6, (event,): 3, (signal, event): 1, ("abort",): 2, ("cancel",): 0.4, ("take",): 0.4}
-        if not is_before_upgrade:
-            weights |= {("ensure", event): 3, ("start",): 1.5, ("ensure",): 0.5, ("abort", "start"): 0.7, ("start", signal): 0.7}
-            weights |= {("resume",): 1.5} if self.api is Api.CURRENT else {}
+        weights |= {("ensure", event): 3, ("start",): 1.5, ("ensure",): 0.5, ("abort", "start"): 0.7, ("start", signal): 0.7, ("resume",): 1.5}
         commands = self.pick(weights)
         return {"do": list(commands), **self.when()}
 
@@ -160,29 +145,28 @@ class Generator:
                 step["tries"] = [f"delay delay {plan}" for plan in step["tries"]]
 
     def scenario(self) -> Json:
-        kinds = {"plain": 1, "compensated": 2} | ({"strict": 1, "complete": 3, "unmarked": 2} if self.api is Api.CURRENT else {})
+        kinds = {"plain": 1, "compensated": 2, "strict": 1, "complete": 3, "unmarked": 2}
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
         if not KINDS[scenario["kind"]].marks_steps:
             # Only a step without options can omit its mark.
             for _ in range(3):
-                step = self.step(is_alone=True)
+                step = self.step()
                 scenario["job"].insert(self.random.randint(0, len(scenario["job"])), {field: step[field] for field in ("op", "name", "tries")})
         if self.chance(0.2):
             scenario["attempts"] = self.random.randint(1, 3)
         if KINDS[scenario["kind"]].handles_failures:
             self.signals, self.events = HANDLER_SIGNALS, HANDLER_EVENTS
             scenario["failed"] = self.block(2, 1)
-            if self.api is Api.CURRENT and self.chance(0.4):
+            if self.chance(0.4):
                 scenario["keeps"] = True
         count = self.random.randint(1, 6)
         before = self.random.randint(0, count - 1)
-        orders = [self.order(scenario, self.api is Api.UPGRADE and index < before) for index in range(count)]
+        orders = [self.order(scenario) for _ in range(count)]
         orders[before:before] = [{"do": DEPLOY, **self.when()}] * self.has_deploy
-        if self.api is Api.CURRENT:
-            self.add_limits(scenario["job"] + scenario.get("failed", []))
+        self.add_limits(scenario["job"] + scenario.get("failed", []))
         return scenario | {"world": [{"do": ["start"]}, *orders]}
 
 
-def generate(seed: int, api: Api) -> Json:
-    candidates = (Generator(seed << 16 | draw, api).scenario() for draw in itertools.count())
+def generate(seed: int, must_deploy: bool = False) -> Json:
+    candidates = (Generator(seed << 16 | draw, must_deploy).scenario() for draw in itertools.count())
     return next(filter(comes_to_rest, candidates))

@@ -168,8 +168,8 @@ def _obey(state: State, command: str, value: str, is_ensured: bool) -> Iterator[
 
 
 class Lifecycle:
-    def __init__(self, scenario: Json, history: History, has_old_nodes: bool) -> None:
-        self.scenario, self.kind, self.history, self.has_old_nodes = scenario, KINDS[scenario["kind"]], history, has_old_nodes
+    def __init__(self, scenario: Json, history: History) -> None:
+        self.scenario, self.kind, self.history = scenario, KINDS[scenario["kind"]], history
         self.states = {State()}
         for event in history.in_commit_order():
             if event["type"] in ("order", "unread", "open", "restart", "write", "raise", "return") or self._is_of_wait(event):
@@ -212,18 +212,12 @@ class Lifecycle:
     def _end(self, state: State) -> Iterator[State]:
         if state.phase is Phase.RUNNING:
             is_wanted = any(signal.value in state.late for signal in state.mailbox)
-            if is_wanted:
-                yield state.anew(Phase.RUNNING, state.mailbox)
-            if not is_wanted or self.has_old_nodes:
-                yield state.anew(Phase.ABSENT)
+            yield state.anew(Phase.RUNNING, state.mailbox) if is_wanted else state.anew(Phase.ABSENT)
         elif state.successor is not None:
             yield state.anew(Phase.RUNNING, state.successor)
         else:
             is_kept = self.scenario.get("keeps") if self.kind.handles_failures else state.is_exhausted
-            if is_kept:
-                yield state.enter(Phase.KEPT)
-            if not is_kept or self.has_old_nodes:
-                yield state.anew(Phase.ABSENT)
+            yield state.enter(Phase.KEPT) if is_kept else state.anew(Phase.ABSENT)
 
     def _apply(self, state: State, event: Json) -> Iterator[State]:
         if event["type"] == "order":

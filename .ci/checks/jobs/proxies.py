@@ -134,8 +134,8 @@ class Proxies:
     is_undisturbed = False
     clocks_agree_since = 0.0
 
-    def __init__(self, cluster: Cluster, second: Software, faults: Faults, has_filters: bool) -> None:
-        self.cluster, self.second, self.faults, self.has_filters = cluster, second, faults, has_filters
+    def __init__(self, cluster: Cluster, second: Software, faults: Faults) -> None:
+        self.cluster, self.second, self.faults = cluster, second, faults
         self.folder = cluster.folder / "shared"
         self.events = EventFile(cluster)
         self.pool = ThreadPoolExecutor(100)
@@ -195,8 +195,6 @@ class Proxies:
         return self.is_deploying and not self.is_disturbing()
 
     def listed(self) -> dict[str, set[str]]:
-        if not self.has_filters:
-            return {"failed": {job["key"] for job in listed_jobs(self.cluster)}, "unread": set()}
         return {state: {job["key"] for job in listed_jobs(self.cluster, "--state", state)} for state in ("failed", "unread")}
 
     def limits(self) -> list[Json]:

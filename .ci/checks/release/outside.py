@@ -1,7 +1,7 @@
 """Checks what users get, in crates outside the workspace. Neither .cargo/config.toml nor any flag of the workspace reaches them.
 
 The README's program and test run from a registry in a local folder, and from a git URL. The packages, unpacked in a folder of their own,
-run the shortest embedding and `funk`, and compile what was written for the first release. The tutorial's tests run from a path.
+run the shortest embedding and `funk`. The tutorial's tests run from a path.
 
 A PART runs only this:
 

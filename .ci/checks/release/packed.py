@@ -8,7 +8,6 @@ from pathlib import Path
 from ..commands import expect, run
 from ..folders import copy_into, write_files
 from ..project import ROOT, TARGET, workspace_version
-from . import first_release
 from .stage import EXAMPLE_URL, stage
 from .users import built
 
@@ -18,11 +17,10 @@ WORKSPACE = """\
 resolver = "3"
 # Their tests need the simulator, and so tokio_unstable.
 exclude = ["funk-cluster", "funk-sim", "funk-state"]
-members = ["embedding", "funk-core", "funk-quic", "funk-history", "funk-http", "funk-config", "funk-proxy", "funk-cli", "released/program", "released/library"]
+members = ["embedding", "funk-core", "funk-quic", "funk-history", "funk-http", "funk-config", "funk-proxy", "funk-cli"]
 
 [patch.crates-io]
 """
-# A requirement that was written for an earlier release must still match.
 EMBEDDING = """\
 [package]
 name = "embedding"
@@ -31,8 +29,8 @@ edition = "2024"
 
 [dependencies]
 bytes = "1"
-funk-core = "0.1.0"
-funk-quic = "0.1.0"
+funk-core = "VERSION"
+funk-quic = "VERSION"
 tokio = { version = "1", features = ["rt-multi-thread", "macros"] }
 
 [lints.rust]
@@ -63,8 +61,7 @@ def unpack_crates(place: Path) -> None:
 def write_workspace(place: Path) -> None:
     unpack_crates(place)
     shortest = (ROOT / "cli/examples/shortest.rs").read_text(encoding="utf-8")
-    write_files(place / "embedding", {"Cargo.toml": EMBEDDING, "src/main.rs": shortest + STABLE_ONLY})
-    first_release.write_crates(place / "released")
+    write_files(place / "embedding", {"Cargo.toml": EMBEDDING.replace("VERSION", workspace_version()), "src/main.rs": shortest + STABLE_ONLY})
     copy_into(place, [ROOT / name for name in ("Cargo.lock", "README.md", "docs", "deploy")])
     patches = "".join(f'{package} = {{ path = "{package}" }}\n' for package in PACKAGES if package != "funk-cli")
     write_files(place, {"Cargo.toml": WORKSPACE + patches})
@@ -92,9 +89,8 @@ def check(place: Path) -> None:
     write_workspace(place)
     run("cargo", "build", "--quiet", *selection("embedding", "funk-cli"), cwd=place)
     run_programs(place)
-    # The packages' tests are only compiled, because the repository's own run has executed them. The code of the first release is checked
-    # by the same command: each set of packages has other features, and so would be checked anew.
-    tested = selection("funk-core", "funk-quic", "funk-history", "funk-cli", "released-program", "released-library-tests")
+    # The packages' tests are only compiled, because the repository's own run has executed them.
+    tested = selection("funk-core", "funk-quic", "funk-history", "funk-cli")
     run("cargo", "check", "--quiet", "--all-targets", *tested, cwd=place)
     documented = selection("funk-core", "funk-quic", "funk-history", "funk-http", "funk-config", "funk-cli")
     run("cargo", "doc", "--quiet", *documented, "--no-deps", cwd=place, env={"RUSTDOCFLAGS": "-D warnings"})

@@ -7,37 +7,36 @@
 
 import os
 import shlex
+import sys
 from pathlib import Path
 
 from ..arguments import absolute, add_parts, parser_of, require_program
 from ..commands import run
 from ..folders import copy_into, remove, scratch_folder
-from ..project import RELEASES, ROOT, TARGET, TOOL, export_commit
+from ..project import LAST_RELEASE, ROOT, TARGET, TOOL, export_commit
 from ..site.blocks import block_beginning
 from ..tools import locked
 from . import python, typescript
 
 # The release pins other packages, which would replace those of today's tests in a shared folder.
 TOOLS = TARGET / "released-sdks"
-# This case expects an error for an `update_once` inside a step. Each try now has its own transaction, so that works (rule W13).
-LIFTED_ERROR = "tests/test_steps.py::test_a_job_that_fails_for_good_leaves_no_half_step_and_tells_why[flask-overlap-"
 
 
 def export_mixed(tree: Path) -> None:
     """Unpacks the last release with the source of today's SDKs."""
-    export_commit(RELEASES[-1], tree)
+    export_commit(LAST_RELEASE, tree)
     for sdk in ("sdk/python", "sdk/typescript"):
         remove(tree / sdk / "src")
         copy_into(tree / sdk, [ROOT / sdk / "src"])
     copy_into(tree / "sdk/typescript", [typescript.SOURCE / f"{name}.json" for name in ("package", "package-lock", "tsconfig")])
 
 
-def run_tests(tree: Path, funk: Path, pytest_options: str = "") -> None:
-    """Runs the release's own scripts, which check the types and run the tests."""
+def run_tests(tree: Path, funk: Path) -> None:
+    """Runs the release's own scripts, which run the tests of its SDKs."""
     # The scripts replace the copy of the SDK in their folder.
     with locked(TOOLS.name):
-        for script in (".ci/sdk-python", ".ci/sdk-typescript"):
-            run(tree / script, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS, "PYTEST_ADDOPTS": pytest_options})
+        for module in ("sdks.python", "sdks.typescript"):
+            run(sys.executable, tree / ".ci/tool", module, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS})
 
 
 def counters(tree: Path) -> list[str]:
@@ -63,12 +62,12 @@ def main() -> None:
         parser.error("set FUNK_RELEASED_PROGRAM to the path of funk of the last release")
     with scratch_folder() as scratch:
         released, mixed = scratch / "released", scratch / "mixed"
-        export_commit(RELEASES[-1], released)
+        export_commit(LAST_RELEASE, released)
         export_mixed(mixed)
         if "proxy" in arguments.parts:
             run_tests(released, arguments.funk)
         if "sdks" in arguments.parts:
-            run_tests(mixed, arguments.funk, f"--deselect={LIFTED_ERROR}")
+            run_tests(mixed, arguments.funk)
         if "upgrade" in arguments.parts:
             for old, new in zip(counters(released), counters(mixed), strict=True):
                 run(*TOOL, "programs.upgrade", absolute(released_funk), old, arguments.funk, new, cwd=ROOT)

@@ -1,8 +1,7 @@
-"""Runs the mail example of one language against its mock provider. Without a PART it runs all that apply:
+"""Runs the mail example of one language against its mock provider. Without a PART it runs both:
 
   backlog     without faults, the provider stays within the limit, and at least 90 % of the concurrency and of the rate are used
   chaos       through a round of kills, a pause and a restart, the provider sees no more than the limit and the tries that were cut off
-  released    an SDK behind the last release's proxy, which has no limits, never calls the provider; needs --released
 """
 
 import itertools
@@ -13,16 +12,15 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from pathlib import Path
 
 from ..arguments import absolute, add_parts, parser_of, require_program
 from ..client import accepts, request, retried
-from ..commands import Variables, expect, output
+from ..commands import Variables, expect
 from ..processes import Processes, until
 from ..project import ROOT
 from ..tools import locked
 from .calls import CONCURRENCY, COUNT, Call, expect_bounded, peak, use_of_concurrency, use_of_rate, without_repeated
-from .targets import Dev, Example, Target, embedded, proxied, python_example, typescript_example
+from .targets import Target, embedded, proxied, python_example, typescript_example
 
 MIN_USE = 0.9
 # Twice as many as can fill the places.
@@ -103,35 +101,19 @@ def chaos(start: Start) -> str:
         return f"{len(calls)} calls are within the limit through {faults} faults, which have repeated {repeats}; at most {peak(calls)} ran at once"
 
 
-def released(funk: Path, example: Example) -> str:
-    with running_provider() as provider, Dev() as dev:
-        request(provider.port, "/delay", method="PUT", body="0")
-        submit(dev.start(funk, example, provider.variables, "--nodes", "1"), next(numbers))
-        status = dev.status()
-        listing = [str(funk), "state", "jobs", "--json", "--cluster", status["cluster"], "--connect", status["nodes"][0]["connect"]]
-        dev.until("the job's error", lambda: provider.calls() or "0.1.4 or later" in output(*listing, env=dev.environment))
-        expect(not provider.calls(), "the step has run without its limit")
-        return "behind the last release, the step waits for the upgrade"
-
-
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("language", choices=["python", "typescript", "rust"])
     parser.add_argument("program", type=absolute, help="`funk`, or for Rust the example `mail`")
-    add_parts(parser, ["backlog", "chaos", "released"])
-    parser.add_argument("--released", type=absolute, help="`funk` of the last release")
+    add_parts(parser, ["backlog", "chaos"])
     options = parser.parse_intermixed_args()
     require_program(parser, options.program)
     with locked(f"step-limits-{options.language}"):
         example = None if options.language == "rust" else python_example() if options.language == "python" else typescript_example()
         start: Start = partial(proxied, options.program, example) if example else partial(embedded, options.program)
-        parts = {"backlog": partial(backlog, start), "chaos": partial(chaos, start)}
-        if example and options.released:
-            parts["released"] = partial(released, options.released, example)
-        if not (chosen := [name for name in options.parts if name in parts]):
-            parser.error("the part `released` needs an SDK, and --released")
-        for name in chosen:
-            print(f"{options.language}: {parts[name]()}", flush=True)
+        parts = {"backlog": backlog, "chaos": chaos}
+        for name in options.parts:
+            print(f"{options.language}: {parts[name](start)}", flush=True)
 
 
 if __name__ == "__main__":

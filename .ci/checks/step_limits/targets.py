@@ -64,14 +64,14 @@ class Dev(Processes):
         process = self.spawn("dev", [funk, "dev", *flags, "--", *example.command], {**SETTINGS, **example.variables, **variables}, example.folder)
         self.callback(process.stop)
         ready = self.until("funk dev", self._ready_event)
-        self._console = urlsplit(ready["console"]).port or 0
+        self._console = urlsplit(ready["console"])
         return Target([urlsplit(ready["url"]).port or 0], lambda: self.status()["rounds"] < 1, lambda: self.status()["faults"])
 
     def _ready_event(self) -> dict[str, str] | None:
         return next((json.loads(line) for line in self.log("dev").splitlines() if line.startswith("{") and '"event":"ready"' in line), None)
 
     def status(self) -> Any:
-        return json.loads(request(self._console, "/status").text)
+        return json.loads(request(self._console.port or 0, f"{self._console.path}/status").text)
 
 
 @contextmanager

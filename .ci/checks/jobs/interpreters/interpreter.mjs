@@ -1,4 +1,4 @@
-// Runs the programs of ../scenario.py with the TypeScript SDK, and logs the events of ../history.py. It also runs on the SDK of 0.1.3.
+// Runs the programs of ../scenario.py with the TypeScript SDK, and logs the events of ../history.py. It also runs on the SDK of the last release.
 import { appendFileSync, existsSync, openSync, readFileSync, statSync, writeSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
@@ -9,7 +9,6 @@ import * as funk from 'funk-cluster';
 const { GiveUp, Kind, attach } = funk;
 const FOLDER = process.env.SHARED;
 const RELEASE = Number(process.env.RELEASE);
-const IS_CURRENT = 'onUnread' in Kind.prototype;
 const JOB = 'work';
 const [BACKOFF, MAX_BACKOFF] = [0.02, 0.5];
 const [DELAY_MS, POLL_INTERVAL_MS] = [100, 50];
@@ -62,8 +61,8 @@ function limitOf({ name, concurrency, per_key: perKey, rate }, key) {
 
 function describe(error) {
   let text = error instanceof Declined || error instanceof GiveUp ? error.message : inspect(error);
-  if (IS_CURRENT && error instanceof funk.StepTimeout) text = 'timeout';
-  if (IS_CURRENT && error instanceof funk.StepConflict) text = 'conflict';
+  if (error instanceof funk.StepTimeout) text = 'timeout';
+  if (error instanceof funk.StepConflict) text = 'conflict';
   return { error: text, gives_up: error instanceof GiveUp, is_original: Declined.isOriginal(error) };
 }
 
@@ -160,7 +159,7 @@ class Attempt {
       case 'event':
         return job.nextEvent(name, timeout);
     }
-    const steps = operation.steps.map((step) => [step.name, IS_CURRENT ? { action: action(step), ...this.options(step) } : action(step)]);
+    const steps = operation.steps.map((step) => [step.name, { action: action(step), ...this.options(step) }]);
     return job.race(name, { signals, events, steps: Object.fromEntries(steps), timeout });
   }
 
@@ -170,7 +169,7 @@ class Attempt {
       ...(timeout && { timeout }),
       ...(retry && { retry: (_, number) => number < retry && BACKOFF }),
       ...(limit && { limit: limitOf(limit, key) }),
-      ...(IS_CURRENT && migrate && { migrate: (version, old) => `${old}<${version}` }),
+      ...(migrate && { migrate: (version, old) => `${old}<${version}` }),
     };
   }
 
@@ -232,10 +231,10 @@ async function serve(flow, request, response) {
 }
 
 function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false, markSteps = true } = {}) {
-  const flows = new Kind(name, IS_CURRENT ? { strictJobs: isStrict } : {});
+  const flows = new Kind(name, { strictJobs: isStrict });
   flows.job(JOB, (job) => new Attempt(job).run(false), { version: RELEASE, markSteps });
   if (handlesFailures) flows.onJobFailed((job) => new Attempt(job).run(true));
-  if (handlesUnread && IS_CURRENT) flows.onUnread((flow, { value }) => void record(flow, 'unread', { value }));
+  if (handlesUnread) flows.onUnread((flow, { value }) => void record(flow, 'unread', { value }));
   return flows;
 }
 

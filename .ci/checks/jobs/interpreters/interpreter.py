@@ -1,4 +1,4 @@
-"""Runs the programs of ../scenario.py with the Python SDK, and logs the events of ../history.py. It also runs on the SDK of 0.1.3."""
+"""Runs the programs of ../scenario.py with the Python SDK, and logs the events of ../history.py. It also runs on the SDK of the last release."""
 
 import asyncio
 import itertools
@@ -18,7 +18,6 @@ from funk_cluster.asgi import FunkMiddleware, entity
 Json = dict[str, Any]
 
 FOLDER, RELEASE = Path(os.environ["SHARED"]), int(os.environ["RELEASE"])
-IS_CURRENT = hasattr(Kind, "on_unread")
 JOB = "work"
 # In seconds.
 BACKOFF, MAX_BACKOFF, DELAY, POLL_INTERVAL = 0.02, 0.5, 0.1, 0.05
@@ -78,7 +77,7 @@ def describe(error: Exception) -> Json:
     except Exception:
         is_original = False
     text = str(error) if isinstance(error, Declined | GiveUp) else repr(error)
-    if IS_CURRENT and isinstance(error, funk_cluster.StepTimeout | funk_cluster.StepConflict):
+    if isinstance(error, funk_cluster.StepTimeout | funk_cluster.StepConflict):
         text = "timeout" if isinstance(error, funk_cluster.StepTimeout) else "conflict"
     return {"error": text, "gives_up": isinstance(error, GiveUp), "is_original": is_original}
 
@@ -93,7 +92,7 @@ class Attempt:
 
     async def run(self, is_failure: bool) -> None:
         job = self.job
-        self.note("start", release=RELEASE, version=job.version if IS_CURRENT else None)
+        self.note("start", release=RELEASE, version=job.version)
         if is_failure:
             self.note("begun", run=await job.result("open"), ids={name: await job.begun(name) for name in self.program["steps"]})
         self.scope = await job.update_once("open-failure" if is_failure else "open", lambda _: self.record("open", is_failure=is_failure))
@@ -165,7 +164,7 @@ class Attempt:
         return (winner.name, winner.value) if winner else (name, None)
 
     def racer(self, step: Json) -> object:
-        return funk_cluster.Step(partial(self.act, step), **self.options(step)) if IS_CURRENT else partial(self.act, step)
+        return funk_cluster.Step(partial(self.act, step), **self.options(step))
 
     def options(self, step: Json) -> Json:
         options = policy(step["attempts"]) if "attempts" in step else {}
@@ -173,7 +172,7 @@ class Attempt:
         options |= {"retry": lambda _, number: number < step["retry"] and BACKOFF} if "retry" in step else {}
         if "limit" in step:
             options["limit"] = limit_of(step["limit"], step.get("key"))
-        return options | ({"migrate": lambda version, old: f"{old}<{version}"} if IS_CURRENT and "migrate" in step else {})
+        return options | ({"migrate": lambda version, old: f"{old}<{version}"} if "migrate" in step else {})
 
     def restart(self) -> str:
         if not count_run(self.job.key, "restart"):
@@ -183,7 +182,7 @@ class Attempt:
 
     async def act(self, step: Json, id: str | None) -> str:
         job, token, plans = self.job, next(tokens), step["tries"]
-        self.note("try", name=step["name"], token=token, id=id, number=job.try_number if IS_CURRENT and id else None)
+        self.note("try", name=step["name"], token=token, id=id, number=job.try_number if id else None)
         *effects, how = plans[min(count_run(self.scope, step["name"]), len(plans) - 1)].split()
         for effect in effects:
             match effect:
@@ -254,11 +253,11 @@ async def hand_back(flow: AsyncEntity, signal: Any) -> None:
 
 
 def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False, mark_steps: bool = True) -> Kind:
-    flows = Kind(name, int, **({"strict_jobs": is_strict} if IS_CURRENT else {}))
-    flows.job(JOB, **({"version": RELEASE, "mark_steps": mark_steps} if IS_CURRENT else {}))(run_job)
+    flows = Kind(name, int, strict_jobs=is_strict)
+    flows.job(JOB, version=RELEASE, mark_steps=mark_steps)(run_job)
     if handles_failures:
         flows.on_job_failed(compensate)
-    if handles_unread and IS_CURRENT:
+    if handles_unread:
         flows.on_unread(hand_back)
     return flows
 

@@ -1,0 +1,1 @@
+"""Checks that the programs of the last release's manual keep working."""
