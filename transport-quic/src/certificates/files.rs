@@ -93,11 +93,11 @@ pub fn read_bytes(path: &Path) -> Result<Vec<u8>, TransportError> {
     })
 }
 
-/// As [`read_bytes`], for a text in UTF-8.
+/// As [`read_bytes`], for text.
 pub fn read(path: &Path) -> Result<String, TransportError> {
-    String::from_utf8(read_bytes(path)?).map_err(|_| {
+    funk::internal::text::decode(&read_bytes(path)?).map_err(|error| {
         let path = path.display();
-        TransportError::Credentials(format!("{path} is not in UTF-8; save it in that encoding"))
+        TransportError::Credentials(format!("{path} is no PEM file: {error}"))
     })
 }
 

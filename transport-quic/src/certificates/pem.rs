@@ -16,14 +16,15 @@ impl Source {
     pub(crate) fn new(called: &str, text: &str) -> Self {
         Self {
             called: called.to_owned(),
-            text: plain(text.as_bytes()),
+            // A program may have read the text from a file, with its byte order mark.
+            text: plain(&funk::internal::text::decode(text.as_bytes()).expect("a string is UTF-8")),
         }
     }
 
     pub(crate) fn read(path: &Path) -> Result<Self, TransportError> {
         Ok(Self {
             called: path.display().to_string(),
-            text: plain(&crate::certificates::files::read_bytes(path)?),
+            text: plain(&crate::certificates::files::read(path)?),
         })
     }
 
@@ -69,25 +70,10 @@ impl Source {
     }
 }
 
-/// The text in UTF-8, without the byte-order mark, in the encoding that the mark tells, and without the indentation that
-/// texts have in a YAML file.
-fn plain(bytes: &[u8]) -> Vec<u8> {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks_exact(2);
-        let units: Vec<_> = units.map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units).into_bytes()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] => text.to_vec(),
-        text => text.to_vec(),
-    };
-    let lines: Vec<_> = text
-        .split(|byte| matches!(byte, b'\n' | b'\r'))
-        .map(<[u8]>::trim_ascii)
-        .collect();
-    lines.join(&b'\n')
+/// The text without the indentation that it has in a YAML file.
+fn plain(text: &str) -> Vec<u8> {
+    let lines: Vec<_> = text.split(['\n', '\r']).map(str::trim_ascii).collect();
+    lines.join("\n").into()
 }
 
 #[cfg(test)]
@@ -135,7 +121,7 @@ AR6giMUTMR45nHsIP6Hqg03r1DGhRANCAARJ2gaPcXXwNyG2Aap/afv2sYD+MUif
     fn read(text: Vec<u8>) -> Source {
         Source {
             called: "it".to_owned(),
-            text: plain(&text),
+            text: plain(&funk::internal::text::decode(&text).unwrap()),
         }
     }
 

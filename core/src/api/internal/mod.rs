@@ -17,6 +17,7 @@
 mod builder;
 mod cluster;
 mod simulation;
+pub mod text;
 mod traced;
 
 use crate::api::typed::AskError;
@@ -26,7 +27,7 @@ pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
 use crate::types::call::CallError;
-pub use simulation::{Simulated, StorageChoice};
+pub use simulation::Simulated;
 
 /// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of
 /// `funk-state`, although neither crate depends on the other.
