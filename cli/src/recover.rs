@@ -21,8 +21,9 @@ Examples:
 Use this only when more than half of the voters are permanently lost. Entries that only they had are lost. Run it on one
 directory only, the one with the longest log (see `funk inspect`): its node becomes the only member of a new cluster,
 which has everything in that log. Then start all nodes with --bootstrap-expect 0, in any
-order, the others with empty directories. Without that flag the empty nodes may form a second, empty cluster. Nodes with
-old directories are rejected, and stop when they meet the new cluster. Its fencing tokens are larger than all earlier ones,
+order, the others with empty directories. Without that flag the empty nodes may form a second, empty cluster. Nodes that
+start with old directories stop when they meet the new cluster. If the old cluster still serves, the recovered node stops instead.
+The new cluster's fencing tokens are larger than all earlier ones,
 so a store that checks tokens still rejects writes of old owners.
 
 The directory is first copied to DIR.backup-STORE. If the disk is short of space, that copy omits the file `entities`,

@@ -105,7 +105,7 @@ impl Engine {
                     self.meet_foreign_cluster(node, cluster)
                 }
                 MembershipOutput::Replaced(by) => {
-                    self.yield_to_successor(by);
+                    self.meet_successor(by);
                 }
                 MembershipOutput::Superseded(by) => self.handle_superseded(Some(by)),
             }
@@ -129,7 +129,7 @@ impl Engine {
     /// cannot yield, because such a log is never announced.
     fn meet_foreign_cluster(&mut self, node: NodeId, heard: ClusterId) {
         self.counters.add("foreign clusters refused");
-        if self.yield_to_successor(heard) {
+        if self.meet_successor(heard) {
             return;
         }
         match self.log {

@@ -20,7 +20,7 @@
 //! - `timeout_scale`: adaptive timeouts, from `latency`, `pauses` and `idle`.
 //! - `leader_placement`: which voter should lead. `lag`: which members cannot acknowledge a write soon.
 //! - `following`: the cluster and the map of a non-member.
-//! - `successor`: stopping a cluster that a recovery has replaced.
+//! - `successor`: which of two clusters stops after a recovery.
 //! - `stall`, `quorum` and `failover`: diagnostics for operators. `invariants`: what holds after every input.
 //!
 //! `mutated(Mutant::..)` marks a deliberate fault. It is the constant `false` in ordinary builds, so skip those branches.
@@ -185,7 +185,8 @@ pub struct Engine {
     /// The cluster no longer needs this node. It exits once its shards are released.
     dismissed: bool,
     departed: bool,
-    /// When the node stops, because a recovered cluster has replaced its own (rule B4a).
+    succession: successor::Succession,
+    /// When the node stops, because it has given way to another cluster (rule B4a).
     replaced_until: Option<Time>,
     routes_changed: bool,
     /// The membership revision on which the published routes are based.
@@ -247,6 +248,7 @@ impl Engine {
             leaving_since: None,
             shutdown_timed_out: false,
             departed: false,
+            succession: successor::Succession::default(),
             replaced_until: None,
             dismissed: false,
             routes_changed: true,
@@ -316,6 +318,7 @@ impl Engine {
             later(Some(expiry), Timer::LeaseExpiry),
             later(self.exit_alone_at(), Timer::ExitAlone),
             later(self.unready_at(), Timer::ReportUnready),
+            later(self.succession.deadline(), Timer::StopReplacedNode),
             self.stall_timer(),
         ])
     }
@@ -443,6 +446,7 @@ impl Engine {
         self.update_following();
         self.membership.handle_timeout(self.now);
         self.drain_membership();
+        self.decide_succession();
         if self.replaced_until.is_some() {
             return;
         }

@@ -1,17 +1,50 @@
-//! A cluster that meets its recovered successor stops (rule B4a). Other clusters of its name are compared by rank (rule B4b).
+//! Of a cluster and one that was recovered from it, the one that is starting stops (rule B4a). Other clusters of one name are
+//! compared by rank (rule B4b).
+
+use std::time::Duration;
 
 use super::lifecycle::LogState;
 use super::log::state::EPOCH_LEAP;
 use super::membership::Rival;
 use super::{Engine, Event, Input, Message, NodeState, Output};
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::ids::ClusterId;
+use crate::types::ids::{ClusterId, NodeId};
 use crate::types::time::Time;
 
 /// How long the node notifies other members before it stops, in gossip probe intervals.
 const NOTIFY_FOR_PROBES: u32 = 2;
 /// Epochs are below this (rule P7).
 const EPOCH_LIMIT: u64 = 1 << 53;
+/// How long a starting node waits for a lease before it gives way, in gossip probe intervals.
+const LEASE_WAIT_PROBES: u32 = 25;
+/// A node counts as serving for this long after its lease has ended, so that it outlasts elections and short outages.
+const SERVING_MEMORY: Duration = Duration::from_secs(120);
+
+/// What rule B4a remembers.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    /// When the node last held a lease.
+    served_at: Option<Time>,
+    /// The cluster to which the node gives way, unless it gets a lease before this time.
+    pending: Option<(Relative, Time)>,
+    /// The node of the original cluster, if this node has given way to that.
+    original: Option<NodeId>,
+}
+
+impl Succession {
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.pending.as_ref().map(|(_, deadline)| *deadline)
+    }
+}
+
+/// A cluster that has a history in common with this node's.
+#[derive(Debug)]
+enum Relative {
+    /// It was recovered from this node's cluster.
+    Successor(ClusterId),
+    /// This node's cluster was recovered from it, although it still serves. The name is that of one of its nodes.
+    Original(NodeId),
+}
 
 impl Engine {
     /// The cluster whose entries this node's log holds. Nodes of other clusters are rejected (rule B4).
@@ -43,22 +76,71 @@ impl Engine {
         self.membership.outranked_by(self.now)
     }
 
-    /// Stops serving if `other` was recovered from this node's cluster. Returns whether it was.
-    pub(super) fn yield_to_successor(&mut self, other: ClusterId) -> bool {
+    /// The node of the original cluster because of which this recovered node stops.
+    pub(crate) fn serving_original(&self) -> Option<&NodeId> {
+        self.succession.original.as_ref()
+    }
+
+    /// Prepares to give way if `other` was recovered from this node's cluster. Returns whether the node is about to stop for it.
+    pub(super) fn meet_successor(&mut self, other: ClusterId) -> bool {
         let own = self.established_cluster();
-        if !own.is_some_and(|own| other.replaces(own)) || mutated(Mutant::SuccessorIgnored) {
+        own.is_some_and(|own| other.replaces(own))
+            && !mutated(Mutant::SuccessorIgnored)
+            && self.meet_relative(Relative::Successor(other))
+    }
+
+    /// Returns whether this node is starting, and so may have to give way.
+    fn meet_relative(&mut self, other: Relative) -> bool {
+        let is_recent = |at: Time| self.now.since(at) < SERVING_MEMORY;
+        let serves =
+            self.lease.is_valid(self.now) || self.succession.served_at.is_some_and(is_recent);
+        if serves && !mutated(Mutant::CopyStopsOriginal) {
             return false;
         }
-        if !std::mem::replace(&mut self.departed, true) {
-            let probe = self.config.settings.timing.gossip_probe;
-            self.replaced_until = Some(self.now + probe * NOTIFY_FOR_PROBES);
-            self.cap_lease(Time::default());
-            self.leader_state = None;
-            self.emit(Event::ClusterReplaced { by: other });
-            self.set_state(NodeState::Stopping);
-            self.membership.announce_replaced(self.now, other);
-        }
+        let timing = &self.config.settings.timing;
+        let deadline = self.now + timing.gossip_probe * LEASE_WAIT_PROBES + timing.lease * 2;
+        self.succession.pending.get_or_insert((other, deadline));
         true
+    }
+
+    /// Stops a node that has met a relative while starting, unless a leader of its own cluster gives it a lease first.
+    pub(super) fn decide_succession(&mut self) {
+        if let Some(node) = self.membership.take_serving_original()
+            && !mutated(Mutant::CopyIgnoresOriginal)
+        {
+            self.meet_relative(Relative::Original(node));
+        }
+        if self.lease.is_valid(self.now) && !mutated(Mutant::CopyStopsOriginal) {
+            (self.succession.served_at, self.succession.pending) = (Some(self.now), None);
+        }
+        // As the leader it would grant the first leases.
+        let (is_elected, now) = (self.leader_state.is_some(), self.now);
+        let is_due = |(_, deadline): &mut (Relative, Time)| is_elected || *deadline <= now;
+        if let Some((other, _)) = self.succession.pending.take_if(is_due) {
+            self.give_way(other);
+        }
+    }
+
+    fn give_way(&mut self, other: Relative) {
+        if std::mem::replace(&mut self.departed, true) {
+            return;
+        }
+        let probe = self.config.settings.timing.gossip_probe;
+        self.replaced_until = Some(self.now + probe * NOTIFY_FOR_PROBES);
+        self.cap_lease(Time::default());
+        self.leader_state = None;
+        match other {
+            Relative::Successor(by) => {
+                self.emit(Event::ClusterReplaced { by });
+                self.membership.announce_replaced(self.now, by);
+            }
+            Relative::Original(node) => {
+                self.succession.original = Some(node);
+                self.membership.leave(self.now);
+            }
+        }
+        self.set_state(NodeState::Stopping);
+        self.drain_membership();
     }
 
     /// Handles only gossip and `Stop`, so that every member that reaches this node learns of the successor.

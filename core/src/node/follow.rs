@@ -49,13 +49,12 @@ impl Reports {
         })
     }
 
-    /// A cluster with a leader that has replaced the followed one, or any other with a leader if the followed one has none.
+    /// Another cluster with a leader, if the followed one has none and was not recovered from it.
     fn other_cluster(&self) -> Option<ClusterId> {
         let has_leader = self.own().any(|(report, _)| report.leader.is_some());
         let is_preferred = |other: &ClusterId| match self.cluster {
             None => true,
-            Some(own) if own == *other || own.replaces(*other) => false,
-            Some(own) => other.replaces(own) || !has_leader,
+            Some(own) => !has_leader && own != *other && !own.replaces(*other),
         };
         let reports = self.by_member.values().map(|(report, _)| report);
         let led = reports.filter(|report| report.leader.is_some());

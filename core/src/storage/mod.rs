@@ -326,10 +326,9 @@ impl Storage {
             && successor.replaces(own)
         {
             stores.close();
-            return Err(StorageError::OtherCluster {
+            return Err(StorageError::Replaced {
                 dir: files.path(""),
-                found: own.to_string(),
-                expected: format!("{successor}, which has replaced it by recovery"),
+                by: successor,
             });
         }
         *slot = Some(Open {

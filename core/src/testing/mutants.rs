@@ -278,8 +278,14 @@ declare_mutants! {
     LeaderMovesAtOnce = "leader-moves-at-once",
     /// Leadership moves to a voter that cannot reach another one (rule M23).
     LeaderMovesToCutLink = "leader-moves-to-cut-link",
-    /// A cluster keeps serving after it has met its recovered successor (rule B4a).
+    /// A starting node keeps running after it has met its recovered successor (rule B4a).
     SuccessorIgnored = "successor-ignored",
+    /// A cluster that serves gives way to one that was recovered from a copy of it (rule B4a).
+    CopyStopsOriginal = "copy-stops-original",
+    /// A recovered node starts although it has met its original, which serves (rule B4a).
+    CopyIgnoresOriginal = "copy-ignores-original",
+    /// The log acknowledges writes after its files were deleted (rule 12 of the store).
+    DeletedLogAcknowledged = "deleted-log-acknowledged",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).
     NeverRelays = "never-relays",
     /// Any client may export and import entities (rule C9).

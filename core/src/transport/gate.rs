@@ -29,8 +29,8 @@ pub struct ClusterGate {
 /// A peer belongs to another cluster of the same name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "node `{node}` belongs to another cluster of the same name (id {theirs}, not {ours}); stop the nodes of one of them, and \
-     start them with empty data directories and --bootstrap-expect 0"
+    "node `{node}` belongs to another cluster of the same name (id {theirs}, not {ours}); stop the cluster that should \
+     not run, and keep its data directories until you know that the other has all writes"
 )]
 #[non_exhaustive]
 pub struct ForeignCluster {
@@ -100,7 +100,6 @@ impl ClusterGate {
             return Ok(());
         };
         let followed = *self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-        let followed = followed.filter(|followed| !theirs.replaces(*followed));
         let Some(ours) = self.cluster().or(followed) else {
             return Ok(());
         };

@@ -200,8 +200,8 @@ pub enum Event {
     /// This node rejected a node of another cluster with the same name. The configuration is wrong, or the nodes
     /// formed two clusters when they were first started.
     ForeignClusterRefused(NodeId),
-    /// A cluster that was [recovered](crate::recover) from this node's cluster is running, so this node stops serving at once
-    /// and ends with a [failure](crate::Cluster::failure). To join the new cluster it needs an empty data directory.
+    /// A cluster that was [recovered](crate::recover) from this node's cluster is running, and this node's cluster does not
+    /// serve. So the node ends with a [failure](crate::Cluster::failure). To join the new cluster it needs a new data directory.
     ClusterReplaced {
         /// Id of the new cluster.
         by: ClusterId,
@@ -303,8 +303,9 @@ impl fmt::Display for Event {
             }
             Self::ClusterReplaced { by } => write!(
                 f,
-                "this node's cluster was replaced by cluster {by}, which was recovered from it (`funk recover`); move the data \
-                 directory away and start the node again to join that cluster"
+                "this node's cluster was replaced by cluster {by}, which was recovered from it (`funk recover`). Keep the data \
+                 directory, which may have newer writes. To join that cluster, start the node with a new directory. If that cluster \
+                 is only a copy, stop it, delete the file `successor` in this directory, and start the node again"
             ),
             Self::BootstrapMismatch { instance, expect } => {
                 write!(

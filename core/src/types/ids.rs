@@ -63,7 +63,8 @@ impl ClusterId {
     }
 
     /// Whether this cluster is a later generation of `other`. The first generation is random, so generations wrap around.
-    pub(crate) fn replaces(self, other: Self) -> bool {
+    #[doc(hidden)]
+    pub fn replaces(self, other: Self) -> bool {
         let ahead = self.generation().wrapping_sub(other.generation()) as i16;
         self.lineage() == other.lineage() && ahead > 0
     }

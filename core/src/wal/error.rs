@@ -58,6 +58,19 @@ pub enum StorageError {
         /// The cluster that the node was to be started in.
         expected: String,
     },
+    /// The node has stopped for a cluster that was [recovered](crate::recover) from its own.
+    #[error(
+        "{dir} belongs to a cluster that has stopped for cluster {by}, which has replaced it by recovery. Keep the directory, which \
+         may have newer writes. To join that cluster, start the node with a new directory. If that cluster is only a copy, stop it, \
+         delete the file `successor` in this directory, and start the node again",
+        dir = dir.display()
+    )]
+    Replaced {
+        /// The directory.
+        dir: PathBuf,
+        /// The recovered cluster.
+        by: crate::types::ids::ClusterId,
+    },
     /// The directory was written by another release, in a format that this one does not read.
     #[error(
         "{file} has format version {found}; this release reads version {supported}: start the release that wrote it, or \
@@ -108,6 +121,9 @@ pub(crate) fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "free some disk space, then restart the node (free at least 128 MiB)"
+        }
+        io::ErrorKind::NotFound => {
+            "stop whatever removes files there, then see \"After the loss of a directory\" in docs/operating/store.md"
         }
         _ => "check the disk and the system log, then restart the node",
     }

@@ -52,9 +52,11 @@ impl World {
         for (&at, disk) in others.iter().zip(old_disks) {
             self.revive(at, disk, seeds.clone(), ends.clone());
         }
-        self.await_rule("B4a", "the old machines stop", |world| {
-            lock(&ends).len() == others.len() || runs(world) != before
-        })?;
+        let has_ended = |world: &Self| lock(&ends).len() == others.len() || runs(world) != before;
+        // Each of them first waits for a lease from its own cluster.
+        let timing = &self.plan.timing;
+        self.run_until(timing.gossip_probe * 25 + timing.lease * 2, has_ended)?;
+        self.await_rule("B4a", "the old machines stop", has_ended)?;
         self.expect("B4", runs(self) == before, || {
             format!("of the new nodes {before:?} only {:?} run", runs(self))
         })?;

@@ -18,8 +18,7 @@ impl Membership {
     /// The node's cluster, if it differs from this node's.
     pub(super) fn foreign(&self, identity: &Identity) -> Option<ClusterId> {
         let theirs = identity.profile.cluster?;
-        let followed = self.followed.filter(|followed| !theirs.replaces(*followed));
-        (theirs != self.profile.cluster.or(followed)?).then_some(theirs)
+        (theirs != self.profile.cluster.or(self.followed)?).then_some(theirs)
     }
 
     /// Rejects a packet from another cluster with the same name. Such clusters never merge: both sides report the meeting,

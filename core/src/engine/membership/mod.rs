@@ -371,7 +371,7 @@ impl Membership {
         self.revise();
     }
 
-    /// Makes a non-member reject the nodes of all clusters but this one and its successors (rule M25).
+    /// Makes a non-member reject the nodes of all clusters but this one (rule M25).
     pub(in crate::engine) fn set_followed(&mut self, cluster: Option<ClusterId>) {
         if std::mem::replace(&mut self.followed, cluster) != cluster {
             self.declare_foreign_down();

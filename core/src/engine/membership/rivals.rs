@@ -6,7 +6,7 @@ use super::Membership;
 use super::identity::Identity;
 use super::packet::Packet;
 use crate::testing::mutants::{Mutant, mutated};
-use crate::types::ids::ClusterId;
+use crate::types::ids::{ClusterId, NodeId};
 pub(crate) use crate::types::peer::Rival;
 use crate::types::time::Time;
 use crate::types::versions::since;
@@ -24,6 +24,8 @@ pub(super) struct Rivals {
     /// The latest rival with a higher rank, and when it expires.
     latest: Option<(Rival, Time)>,
     next_relay: Time,
+    /// A serving node of the cluster from which this node's was recovered, until the engine takes it (rule B4a).
+    original: Option<NodeId>,
 }
 
 impl Membership {
@@ -45,10 +47,15 @@ impl Membership {
         (now < *until && self.is_outranked_by(rival)).then_some(rival)
     }
 
+    pub(in crate::engine) fn take_serving_original(&mut self) -> Option<NodeId> {
+        self.rivals.original.take()
+    }
+
     fn is_outranked_by(&self, rival: &Rival) -> bool {
         let is_lower = |own: ClusterId| {
             own != rival.cluster
                 && !own.replaces(rival.cluster)
+                && !rival.cluster.replaces(own)
                 && (self.rivals.own_rank, own) < (rival.rank, rival.cluster)
         };
         rival.rank > 0
@@ -58,6 +65,13 @@ impl Membership {
 
     /// Records a rival. Only a node that has met it directly tells the members, so the notices end with the rival.
     pub(in crate::engine) fn meet_rival(&mut self, now: Time, rival: Rival, is_direct: bool) {
+        let is_original = self
+            .profile
+            .cluster
+            .is_some_and(|own| own.replaces(rival.cluster));
+        if is_original && rival.rank > 0 {
+            self.rivals.original = Some(rival.node.clone());
+        }
         if !self.is_outranked_by(&rival) {
             return;
         }

@@ -135,7 +135,18 @@ impl Driver {
                 }
                 self.pending_events.push(event);
             }
-            Output::Left => self.has_left = true,
+            Output::Left => {
+                self.has_left = true;
+                if let Some(other) = self.engine.serving_original() {
+                    self.node.failure.get_or_init(|| {
+                        format!(
+                            "this node's data directory was recovered from a cluster that still serves, with its node {other}. To \
+                             rehearse a recovery, start this node where it cannot reach that cluster. To replace that cluster, stop \
+                             it first; it may have newer writes"
+                        )
+                    });
+                }
+            }
         }
     }
 
@@ -166,9 +177,9 @@ fn log(node: &Node, event: &Event) {
             node = %node.instance,
             cluster = %node.cluster,
             %other,
-            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or this \
-             one was recovered from the other (`funk recover`). Stop the nodes of the one that is not ready, and start them again \
-             with empty data directories, --bootstrap-expect 0 and the seeds of the other"
+            "refused a node of another cluster with the same name: two clusters were formed where one was meant, or \
+             one was recovered from the other (`funk recover`). Each may have writes that the other lacks. Back both up, and stop the one \
+             that should not run. Its nodes can then join the other with new data directories and --bootstrap-expect 0"
         ),
         Event::ClusterReplaced { .. } => {
             tracing::error!(node = %node.instance, "the node stops: {event}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use funk::recover::force_new_cluster_on;
 use funk::store::sim_disk::SimDisk;
-use funk::{StartError, Storage, StorageError};
+use funk::{Cluster, StartError, Storage, StorageError};
 
 use crate::common::{PATIENCE, World, add, simulate, three};
 
@@ -32,36 +32,97 @@ async fn five_on_disks(seed: u64) -> (World, Vec<SimDisk>) {
     (world, disks)
 }
 
+/// Waits until a node stops by itself, and returns why.
+async fn failure(node: &Cluster) -> &str {
+    let mut events = node.events();
+    let ended = async { while events.next().await.is_some() {} };
+    tokio::time::timeout(PATIENCE, ended)
+        .await
+        .expect("it stops");
+    node.failure().unwrap()
+}
+
 #[test]
-fn the_whole_cluster_stops_when_one_node_meets_the_successor_and_none_starts_again() {
+fn b4a_a_majority_that_returns_after_a_recovery_stops_without_serving_and_does_not_start_again() {
     simulate(async {
         let (mut world, disks) = five_on_disks(1).await;
         world.node(2).cluster.call(add("a")).await.unwrap();
-        world.kill("n1").await;
-        (3..=5).for_each(|n| world.network.cut(addr(1), addr(n)));
-        recover(&mut world, 1, &disks[0]).await;
-        for n in 2..=5 {
-            let old = world.node(n).cluster.clone();
-            let mut events = old.events();
-            let ended = async { while events.next().await.is_some() {} };
-            tokio::time::timeout(PATIENCE, ended)
-                .await
-                .expect("it stops");
-            assert!(old.failure().unwrap().contains("was replaced by cluster"));
-            assert!(old.call(add("a")).await.is_err());
+        for n in 1..=5 {
             world.kill(&format!("n{n}")).await;
         }
+        recover(&mut world, 1, &disks[0]).await;
         world.settled().await;
+        for (n, disk) in (2..).zip(&disks[1..]) {
+            world
+                .start_with(n, Storage::simulated(disk.clone()), |b| b)
+                .await;
+        }
+        assert!(world.node(2).cluster.call(add("a")).await.is_err());
+        for n in 2..=5 {
+            let old = world.node(n).cluster.clone();
+            assert!(failure(&old).await.contains("was replaced by cluster"));
+            world.kill(&format!("n{n}")).await;
+        }
         let answer = world.node(1).cluster.call(add("a")).await.unwrap();
         assert_eq!(answer.body, "2");
 
         // It remembers, also where it cannot reach the successor.
         let storage = Storage::simulated(disks[4].clone());
         let refused = world.try_start_with(5, storage, |b| b).await.err();
-        let Some(StartError::Storage(error @ StorageError::OtherCluster { .. })) = refused else {
+        let Some(StartError::Storage(error @ StorageError::Replaced { .. })) = refused else {
             panic!("{refused:?}");
         };
-        assert!(error.to_string().contains("replaced it by recovery"));
+        assert!(error.to_string().contains("delete the file `successor`"));
+    });
+}
+
+/// Takes n1 out of a cluster that has counted `a` once, so that its disk can be recovered beside the others.
+async fn original_without_n1(seed: u64) -> (World, Vec<SimDisk>) {
+    let (mut world, disks) = five_on_disks(seed).await;
+    world.node(2).cluster.call(add("a")).await.unwrap();
+    world.kill("n1").await;
+    world.settled().await;
+    (world, disks)
+}
+
+#[test]
+fn b4a_a_copy_that_meets_its_original_stops_without_serving() {
+    simulate(async {
+        let (mut world, disks) = original_without_n1(5).await;
+        recover(&mut world, 1, &disks[0]).await;
+        let copy = world.node(1).cluster.clone();
+        assert!(failure(&copy).await.contains("a cluster that still serves"));
+        assert_eq!(ready_after(&world, 20).await, ["n2", "n3", "n4", "n5"]);
+    });
+}
+
+#[test]
+fn b4a_an_original_keeps_serving_beside_a_copy_also_through_restarts_and_elections() {
+    simulate(async {
+        let (mut world, disks) = original_without_n1(6).await;
+        (2..=6).for_each(|n| world.network.cut(addr(1), addr(n)));
+        recover(&mut world, 1, &disks[0]).await;
+        world
+            .start_with(6, Storage::memory(), |b| b.non_member())
+            .await;
+        assert_eq!(ready_after(&world, 10).await.len(), 6);
+        world.network.heal_all();
+        for (n, disk) in (2..).zip(&disks[1..]) {
+            assert_eq!(ready_after(&world, 10).await.len(), 6);
+            world.kill(&format!("n{n}")).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            world
+                .start_with(n, Storage::simulated(disk.clone()), |b| b)
+                .await;
+        }
+        assert_eq!(ready_after(&world, 10).await.len(), 6);
+        assert!(world.node(2).cluster.status().counters["foreign clusters refused"] > 0);
+        for (n, count) in [(2, "2"), (6, "3")] {
+            assert_eq!(
+                world.node(n).cluster.call(add("a")).await.unwrap().body,
+                count
+            );
+        }
     });
 }
 
