@@ -211,3 +211,32 @@ fn a_new_data_directory_is_private_and_an_exposed_one_is_reported() {
     all_operational(&mut nodes);
     nodes[0].logs(&["make it private"]);
 }
+
+#[test]
+fn a_node_whose_directory_is_deleted_saves_what_it_has_and_stops() {
+    let scratch = Scratch::new("deleted-dir");
+    let dir = scratch.join("n1");
+    let start = || {
+        let mut node = scratch.node(&[
+            "--listen",
+            "127.0.0.1:0",
+            "--shards",
+            "4",
+            "--data-dir",
+            &dir,
+        ]);
+        node.operational();
+        node
+    };
+    let mut node = start();
+    increment(&scratch, &node.addr.to_string());
+    fs::remove_dir_all(&dir).unwrap();
+    assert_eq!(node.wait().code(), Some(1));
+    let log = node.log();
+    let (_, saved) = log
+        .split_once("has saved its log and state in ")
+        .expect(&log);
+    fs::rename(saved.split(';').next().unwrap(), &dir).unwrap();
+    let node = start();
+    assert!(increment(&scratch, &node.addr.to_string()).contains("apples = 2"));
+}

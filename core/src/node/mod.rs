@@ -13,6 +13,7 @@ pub(crate) mod follow;
 pub(crate) mod moves;
 pub(crate) mod routing;
 pub(crate) mod rpc;
+pub(crate) mod saving;
 mod unacquired;
 mod usage;
 

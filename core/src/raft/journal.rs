@@ -439,6 +439,7 @@ impl Journal {
     fn sync(&self, writer: &mut Writer, purged: Option<u64>) -> io::Result<()> {
         self.check()?;
         writer.sync(None)?;
+        writer.log.check_in_place()?;
         // One segment for each batch, because its appends wait for the removal (rule 10).
         if let Some(purged) = purged
             && let Some(segment) = writer.log.release(purged)?

@@ -111,6 +111,13 @@ impl Files for Disk {
     }
 
     #[cfg(unix)]
+    fn inode(&self, name: &str) -> io::Result<u64> {
+        Ok(std::os::unix::fs::MetadataExt::ino(&fs::metadata(
+            self.path(name),
+        )?))
+    }
+
+    #[cfg(unix)]
     fn space(&self) -> Option<super::files::Space> {
         let found = rustix::fs::statvfs(&self.dir).ok()?;
         // Some virtual file systems report no size.

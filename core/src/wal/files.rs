@@ -41,6 +41,11 @@ pub trait Files: Send + Sync + Debug + 'static {
     /// The path of a file, for messages.
     fn path(&self, name: &str) -> PathBuf;
 
+    /// The number of the file that has this name now. It differs for a file that has replaced an open one.
+    fn inode(&self, _name: &str) -> io::Result<u64> {
+        Ok(0)
+    }
+
     /// The simulated latency of the next fsync, which the caller must wait out. Zero on a real disk.
     fn delay(&self) -> Duration {
         Duration::ZERO

@@ -20,6 +20,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::files::{File, Files};
+use super::identity::IDENTITY_FILE;
 use super::record::{
     RECORD_HEADER, SegmentId, checksum, proves_durable, read_record, u32_at, u64_at, write_record,
 };
@@ -303,6 +304,8 @@ pub(crate) struct Log {
     synced: u64,
     buffer: Vec<u8>,
     segment_bytes: u64,
+    /// The [number](Files::inode) of `file`.
+    inode: u64,
 }
 
 impl Log {
@@ -316,6 +319,7 @@ impl Log {
         let (file, len) = begin_segment(&*files, id, 0, checkpoint)?;
         Ok(Self {
             segment_bytes: segment_bytes(&*files),
+            inode: files.inode(&segment_name(store, 0))?,
             files,
             id,
             file,
@@ -348,6 +352,7 @@ impl Log {
         files.rename(&temporary, &name)?;
         sync_dir(&*files)?;
         Ok(Self {
+            inode: files.inode(&name)?,
             segment_bytes: segment_bytes(&*files),
             files,
             id: found.id,
@@ -419,6 +424,24 @@ impl Log {
         Ok(())
     }
 
+    /// Fails unless the next start would find this log (rule 12). An fsync succeeds on a deleted file too.
+    pub(crate) fn check_in_place(&self) -> io::Result<()> {
+        let name = segment_name(self.id.store, self.id.segment);
+        let found = self
+            .files
+            .inode(IDENTITY_FILE)
+            .and_then(|_| self.files.inode(&name));
+        match found {
+            Ok(inode) if inode == self.inode => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ if mutated(Mutant::DeletedLogAcknowledged) => Ok(()),
+            _ => Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                "its files were deleted, moved or replaced while the node was running",
+            )),
+        }
+    }
+
     /// Starts a new segment. It and all earlier records are durable on return.
     pub(crate) fn roll(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.write()?;
@@ -436,6 +459,7 @@ impl Log {
             number: self.id.segment,
             highest: self.highest,
         });
+        self.inode = self.files.inode(&segment_name(id.store, id.segment))?;
         self.id = id;
         self.file = file;
         self.len = len;

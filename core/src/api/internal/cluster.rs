@@ -171,6 +171,11 @@ impl Cluster {
         self.node().is_durable
     }
 
+    /// Like [`save`](Self::save), to a new directory below the temporary one. Returns that directory.
+    pub async fn save_to_new_directory(&self) -> Result<std::path::PathBuf, String> {
+        crate::node::saving::save_to_new_directory(self.node()).await
+    }
+
     /// Sets what the node's status shows about entities.
     pub fn report_entities(&self, counts: EntityCounts) {
         self.node().entities.store(Some(Arc::new(counts)));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::{Driver, Sources};
-use crate::node::{Ending, Node, Status};
+use crate::node::{Ending, Node, Status, saving};
 use crate::types::events::NodeState;
 
 /// How long each step of the cleanup may take after a panic. It may wait for the task that is gone.
@@ -35,6 +35,9 @@ impl Driver {
         }
         clean_up(&node, self.jobs.shutdown()).await;
         if let Some(raft) = &self.raft {
+            if ended.is_some() && node.failure.get().is_some() && raft.has_lost_directory().await {
+                contain(&node, rescue(&node)).await;
+            }
             clean_up(&node, raft.stop()).await;
             clean_up(&node, raft.close_store()).await;
         }
@@ -56,6 +59,21 @@ impl Driver {
         self.node.failure.get_or_init(|| reason);
         log_failure(&self.node);
         true
+    }
+}
+
+/// Saves what the node still has in memory and in its open files. It may be the last copy, if other directories were deleted too.
+async fn rescue(node: &Node) {
+    match saving::save_to_new_directory(node).await {
+        Ok(dir) => tracing::error!(
+            node = %node.instance,
+            "the data directory is gone, so the node has saved its log and state in {}; move that to the place of the data directory \
+             before you start the node again",
+            dir.display()
+        ),
+        Err(error) => {
+            tracing::error!(node = %node.instance, error, "the data directory is gone, and the node's log and state could not be saved")
+        }
     }
 }
 

@@ -355,6 +355,10 @@ impl RaftMember {
         storage.record_successor(&self.environment, successor).await;
     }
 
+    pub(super) async fn has_lost_directory(&self) -> bool {
+        self.storage.is_dir() && !self.storage.exists(&self.environment).await
+    }
+
     pub(super) async fn stop(&self) {
         self.handle.shutdown().await;
     }

@@ -562,6 +562,11 @@ impl Files for SimDisk {
         Ok(())
     }
 
+    fn inode(&self, name: &str) -> io::Result<u64> {
+        let file = self.state().names.get(name).copied();
+        file.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.state();
         let operation = state.operate()?;

@@ -414,3 +414,38 @@ fn a_new_cluster_is_made_from_one_directory_and_old_tokens_stay_fenced() {
         agreed(&world, b"a", 31, 31).await;
     });
 }
+
+#[test]
+fn a_node_whose_files_are_deleted_acknowledges_nothing_more() {
+    use funk::store::files::Files;
+
+    // The identity alone, the log alone, and a log that is replaced by an empty file.
+    for (is_identity, is_replaced) in [(true, false), (false, false), (false, true)] {
+        simulate(async move {
+            let (mut world, disk) = (World::new(1), SimDisk::new());
+            let storage = Storage::simulated(disk.clone());
+            world
+                .start_with(1, storage, |b| b.bootstrap_expect(1))
+                .await;
+            world.settled().await;
+            let cluster = &world.node(1).cluster;
+            cluster.call(add("a")).await.unwrap();
+            for name in disk.list().unwrap() {
+                if (name == "identity") == is_identity {
+                    disk.remove(&name).unwrap();
+                    if is_replaced {
+                        disk.create(&name).unwrap();
+                    }
+                }
+            }
+            assert!(cluster.call(add("a")).await.is_err());
+            until("it stops", || cluster.failure().is_some()).await;
+            assert!(
+                cluster
+                    .failure()
+                    .unwrap()
+                    .contains("deleted, moved or replaced")
+            );
+        });
+    }
+}
