@@ -176,9 +176,21 @@ fn only_an_operators_certificate_gives_orders() {
     };
     freeze(&certs, "cli").fails(1, &["only operators", "--operator"]);
     freeze(&certs, "ops").succeeds();
-    // What clients could do before, they still can.
-    let drain = ["cordon", "n1", "--connect", &addr, "--tls", &certs];
-    scratch.funk(&drain).succeeds();
+    let cordon = |client| {
+        scratch.funk(&[
+            "ctl",
+            "cordon",
+            "n1",
+            "--connect",
+            &addr,
+            "--tls",
+            &certs,
+            "--client",
+            client,
+        ])
+    };
+    cordon("cli").fails(1, &["only operators", "--operator"]);
+    cordon("ops").succeeds();
     // The certificate of a node is that of no client.
     let stolen = scratch.join("stolen");
     std::fs::create_dir(&stolen).unwrap();

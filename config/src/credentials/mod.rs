@@ -83,9 +83,12 @@ impl Identity {
 fn from_files(name: &PeerName, dir: &Path) -> Result<Credentials, SetupError> {
     let layout = Layout::new(dir);
     let (certificate, key) = layout.of(name);
-    let next = match name {
-        PeerName::Node(name) => format!("funk ca issue DIR {name}"),
-        PeerName::Client(name) => format!("funk ca issue DIR {name} --client"),
+    let (next, role) = match name {
+        PeerName::Node(name) => (format!("funk ca issue DIR {name}"), ""),
+        PeerName::Client(name) => (
+            format!("funk ca issue DIR {name} --client"),
+            " (for an operator, --operator in place of --client)",
+        ),
     };
     let authority = layout.authority();
     let missing = [&authority, &certificate, &key]
@@ -93,7 +96,7 @@ fn from_files(name: &PeerName, dir: &Path) -> Result<Credentials, SetupError> {
         .find(|path| !path.exists());
     if let Some(missing) = missing {
         return Err(SetupError::other(format!(
-            "--tls {}: {} does not exist; issue it with `{next}`, where DIR is the directory of the authority, and copy \
+            "--tls {}: {} does not exist; issue it with `{next}`{role}, where DIR is the directory of the authority, and copy \
              ca.pem, {name}.pem and {name}.key from there",
             dir.display(),
             missing.display(),
@@ -105,7 +108,7 @@ fn from_files(name: &PeerName, dir: &Path) -> Result<Credentials, SetupError> {
         .map_err(|error| SetupError::other(format!("--tls {}: {error}", dir.display())))?;
     if !credentials.covers(name) {
         return Err(SetupError::other(format!(
-            "--tls {}: {} is the certificate of {}, but {name} is needed; issue one with `{next}`",
+            "--tls {}: {} is the certificate of {}, but {name} is needed; issue one with `{next} --force`{role}",
             dir.display(),
             certificate.display(),
             credentials.name(),

@@ -108,6 +108,7 @@ fn renewal(holder: &Holder, mapping: &dyn NameMapping) -> String {
     };
     let client = match name.kind() {
         PeerKind::Node => "",
+        PeerKind::Client if holder.may_operate() => " --operator",
         PeerKind::Client => " --client",
     };
     format!(

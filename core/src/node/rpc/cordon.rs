@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 
 use super::send::{QueryError, query, send_to_leader};
 use crate::node::{Command, Node};
-use crate::transport::PeerKind;
+use crate::testing::mutants::{Mutant, mutated};
+use crate::transport::{Peer, PeerKind};
 use crate::types::cordons::Cordon;
 use crate::types::ids::{MemberKind, NodeId, PeerAddr};
 use crate::wire::{Rpc, StreamKind, decode, encode};
@@ -58,6 +59,11 @@ pub enum CordonError {
     /// The node that the client contacted did not respond. The change may have been made.
     #[error("{0}")]
     Unreachable(String),
+    /// The client's certificate is not an operator's.
+    #[error(
+        "only operators may cordon and drain nodes: issue a certificate with `funk ca issue DIR NAME --operator`, and pass `--client NAME`"
+    )]
+    NotAllowed,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,17 +173,25 @@ async fn submit(node: &Node, target: NodeId, cordon: Option<Cordon>) {
 ///
 /// A node sends this only to the leader and watches for the outcome itself, so it gets an immediate response. A client gets the
 /// outcome.
-pub(crate) async fn serve(node: &Arc<Node>, from: PeerKind, request: &[u8]) -> Option<Bytes> {
+pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &[u8]) -> Option<Bytes> {
     let CordonRequest {
         node: target,
         cordon,
     } = decode(request)?;
-    let result = match from {
+    let result = match from.kind {
         PeerKind::Node => {
             submit(node, target, cordon).await;
             Ok(())
         }
-        PeerKind::Client => set(node, &target, cordon).await,
+        PeerKind::Client
+            if node.transport.may_operate(from) || mutated(Mutant::AnyClientOperates) =>
+        {
+            set(node, &target, cordon).await
+        }
+        PeerKind::Client => {
+            node.counters.add("orders of others than operators refused");
+            Err(CordonError::NotAllowed)
+        }
     };
     Some(encode(&result))
 }

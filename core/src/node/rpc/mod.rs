@@ -168,7 +168,7 @@ async fn respond(
         StreamKind::Observe => boxed(observe::serve(node, request)),
         StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
         StreamKind::Weights => boxed(weights::serve(node, request)),
-        StreamKind::Cordon => boxed(cordon::serve(node, from.kind, request)),
+        StreamKind::Cordon => boxed(cordon::serve(node, from, request)),
         StreamKind::Status => boxed(ready(Some(status::serve(node, request, from.version)))),
         StreamKind::Clock => boxed(ready(Some(encode(&node.clock_reading())))),
         StreamKind::Map => boxed(ready(observe::serve_map(node, request))),

@@ -54,7 +54,8 @@ async fn start_with(
         let builder = Cluster::builder("meters", &format!("n{n}"))
             .transport(transport)
             .seeds(seeds.clone())
-            .bootstrap_expect(count);
+            .bootstrap_expect(count)
+            .storage(funk::Storage::memory());
         let (cluster, app) = start(builder).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
