@@ -44,7 +44,11 @@ impl Watcher {
             Some("lan") => Timing::lan(),
             _ => Timing::auto(),
         });
-        let cluster = node.non_voter().start().await?;
+        let cluster = node
+            .non_voter()
+            .storage(funk::Storage::memory())
+            .start()
+            .await?;
         let names = (0..processes.len()).map(|node| NodeId::new(&name(node)));
         let watcher = Self {
             cluster,

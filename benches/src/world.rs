@@ -57,7 +57,10 @@ impl World {
         let mut nodes = Vec::new();
         for (n, transport) in transports.into_iter().enumerate() {
             let node = Cluster::builder(CLUSTER, &format!("n{n}")).transport(transport);
-            let node = node.seeds(seeds.clone()).bootstrap_expect(count as u16);
+            let node = node
+                .storage(funk::Storage::memory())
+                .seeds(seeds.clone())
+                .bootstrap_expect(count as u16);
             nodes.push(
                 describe(n, node.timing(Timing::auto()).service(Echo))
                     .start()

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::internal::failure::Failure;
 
-const NAMES: [&str; 7] = [
+const NAMES: [&str; 8] = [
     "await-restore",
     "feed",
     "http",
@@ -16,6 +16,7 @@ const NAMES: [&str; 7] = [
     "node-http",
     "node-http-host",
     "state",
+    "state-owner",
 ];
 /// Local node `n` listens on these ports plus `n`.
 const HTTP_PORT_BASE: u16 = 8_080;
@@ -27,6 +28,7 @@ pub(crate) struct Settings {
     pub(crate) probes: HostPort,
     pub(crate) probe_hosts: Vec<String>,
     pub(crate) store: Option<String>,
+    pub(crate) store_owner: Option<String>,
     pub(crate) feed_bytes: Option<usize>,
     pub(crate) awaits_restore: bool,
 }
@@ -35,7 +37,7 @@ impl Settings {
     /// Completes `config` from the variables, the file and the defaults.
     pub(crate) fn load(config: Config) -> Result<Self, Failure> {
         let (node, own) = config.load_beside(&NAMES);
-        let mut node = node?;
+        let mut node = node?.with_state();
         let text = |name: &str| own.get(name).map(|(value, _)| as_text(value));
         let invalid = |name: &str, reason: &str| {
             let (value, origin) = &own[name];
@@ -54,7 +56,7 @@ impl Settings {
             || config.discover == Some(true);
         if local.is_some() || !is_deployed {
             node = node.local(number)?;
-        } else if !config.non_member {
+        } else if !config.non_member && !config.in_memory {
             let name = config.name.as_deref().unwrap_or("node");
             config
                 .data_dir
@@ -83,6 +85,7 @@ impl Settings {
                 .map(|host| host.trim().to_owned())
                 .collect(),
             store: text("state"),
+            store_owner: text("state-owner"),
             awaits_restore: match text("await-restore").as_deref() {
                 Some("true" | "1" | "yes" | "on") => true,
                 Some("false" | "0" | "no" | "off") | None => false,

@@ -55,7 +55,11 @@ impl App {
             let (describe, service, _) = self.into_parts(|_| ());
             let node = Cluster::builder("test", NODE).transport(MemoryNetwork::new().transport());
             // Fewer heartbeats make simulated time cheaper.
-            let node = describe(node.shards(SHARDS).timing(Timing::wan()));
+            let node = describe(
+                node.shards(SHARDS)
+                    .storage(funk::Storage::memory())
+                    .timing(Timing::wan()),
+            );
             let cluster = node.start().await.expect("the node must start");
             let service = service(&cluster);
             assert!(

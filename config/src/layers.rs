@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 use crate::error::SetupError;
 use crate::passwords::hide_passwords;
 use crate::settings::Config;
+use crate::variables::{self, PREFIX, Unknown};
 
-const PREFIX: &str = "FUNK_";
 /// Which file to read.
 const FILE: &str = "config";
 /// Settings that are lists: in a variable their values are separated by commas.
@@ -66,8 +66,10 @@ pub struct Loaded {
     /// The effective settings.
     pub config: Config,
     origins: BTreeMap<String, Origin>,
-    /// The names of the program's own settings.
-    beside: Vec<String>,
+    /// The `FUNK_*` variables that resemble no setting.
+    pub(crate) unknown_variables: Vec<String>,
+    /// Whether the node is known to have a replicated state or entities.
+    pub(crate) has_state: bool,
 }
 
 /// The unparsed values of a program's own settings, by name.
@@ -139,7 +141,7 @@ impl Config {
             add(&name, value, Origin::Given, &mut errors);
         }
         let from_variable = |name: &str| {
-            let from = format!("{PREFIX}{}", name.replace('-', "_").to_uppercase());
+            let from = variables::of_setting(name);
             let text = variable(&from).filter(|text| !text.is_empty())?;
             Some((text, Origin::Variable(from)))
         };
@@ -184,11 +186,24 @@ impl Config {
             tls: self.tls.or(config.tls),
             ..config
         };
-        let beside = beside.iter().map(ToString::to_string).collect();
+        let known = names().chain(ALIASES.map(|(alias, _)| alias.to_owned()));
+        let known: Vec<String> = known
+            .chain(beside.iter().map(ToString::to_string))
+            .collect();
+        let mut unknown_variables = Vec::new();
+        for Unknown { name, meant } in variables::unknown(std::env::vars_os(), &known) {
+            match meant {
+                Some(meant) => errors.push(format!(
+                    "the variable {name} is not a setting: rename it to {meant}, or unset it"
+                )),
+                None => unknown_variables.push(name),
+            }
+        }
         let loaded = Loaded {
             config,
             origins,
-            beside,
+            unknown_variables,
+            has_state: false,
         };
         if !errors.is_empty() {
             // The others may be wrong, too.
@@ -219,36 +234,6 @@ impl Loaded {
     pub(crate) fn origin(&self, name: &str) -> Origin {
         self.origins.get(name).cloned().unwrap_or(Origin::Default)
     }
-
-    /// The `FUNK_*` variables that are neither settings nor used by the program `funk` or by Kubernetes.
-    pub(crate) fn unknown_variables(&self) -> Vec<String> {
-        const PROGRAM_VARIABLES: [&str; 1] = ["LOG"];
-        let is_known = |rest: &str, value: &str| {
-            let name = rest.to_lowercase().replace('_', "-");
-            PROGRAM_VARIABLES.contains(&rest)
-                || is_service_link(rest, value)
-                || self.beside.contains(&name)
-                || names().any(|known| known == main_name(&name))
-        };
-        let unknown = std::env::vars_os().filter_map(|(name, value)| {
-            let name = name.into_string().ok()?;
-            (!is_known(name.strip_prefix(PREFIX)?, &value.to_string_lossy())).then_some(name)
-        });
-        unknown.collect()
-    }
-}
-
-/// Whether Kubernetes sets this variable, given without its prefix, for a Service named `funk` or `funk-...`.
-fn is_service_link(name: &str, value: &str) -> bool {
-    let words: Vec<&str> = name.split('_').collect();
-    let is_link = |at: usize| match words[at..] {
-        ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT", _, "TCP" | "UDP" | "SCTP", ..] => {
-            true
-        }
-        ["PORT"] => value.contains("://"),
-        _ => false,
-    };
-    (0..words.len()).any(is_link)
 }
 
 /// Resolves an alias; any other name is returned unchanged.
@@ -280,8 +265,10 @@ fn given(config: &Config) -> impl Iterator<Item = (String, Value)> + use<> {
     let Ok(Value::Object(all)) = serde_json::to_value(config) else {
         unreachable!("it has named fields, and all are text or numbers");
     };
-    all.into_iter().filter(|(_, value)| match value {
-        Value::Null | Value::Bool(false) => false,
+    all.into_iter().filter(|(name, value)| match value {
+        Value::Null => false,
+        // Only this switch has a default that may be true.
+        Value::Bool(false) => name == "discover",
         Value::Array(values) => !values.is_empty(),
         _ => true,
     })
@@ -326,8 +313,9 @@ fn read(path: &Path) -> Result<Map<String, Value>, SetupError> {
         )),
         _ => wrong(&error),
     })?;
-    let text =
-        decode(&bytes).ok_or_else(|| wrong(&"it is not in UTF-8; save it in that encoding"))?;
+    let text = funk::internal::text::decode(&bytes).map_err(|error| wrong(&error))?;
+    // TOML has no lines that end with a carriage return alone.
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut all: Map<String, Value> = toml::from_str(&text).map_err(|error| wrong(&error))?;
     let nested = all.remove("funk");
     match nested {
@@ -338,24 +326,6 @@ fn read(path: &Path) -> Result<Map<String, Value>, SetupError> {
     // It names no other file.
     all.remove(FILE);
     Ok(all)
-}
-
-/// Decodes text as editors write it: with a byte order mark, in UTF-16, with any line endings. `None` if the encoding cannot be
-/// detected.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let wide = |read: fn([u8; 2]) -> u16| {
-        let units = bytes[2..]
-            .chunks_exact(2)
-            .map(|pair| read([pair[0], pair[1]]));
-        String::from_utf16(&units.collect::<Vec<_>>()).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
-        bytes => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    Some(text?.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// As it would be written on a command line.
@@ -492,27 +462,21 @@ mod tests {
 
     #[test]
     fn files_may_be_in_the_encodings_of_editors() {
-        for bytes in [
-            "name = 'n\u{fc}'"
-                .encode_utf16()
-                .flat_map(u16::to_le_bytes)
-                .collect::<Vec<_>>(),
-            "name = 'n\u{fc}'"
-                .encode_utf16()
-                .flat_map(u16::to_be_bytes)
-                .collect::<Vec<_>>(),
-        ] {
-            let mark: [u8; 2] = if bytes[0] == 0 {
-                [0xfe, 0xff]
-            } else {
-                [0xff, 0xfe]
+        let load = |name: &str, bytes: &[u8]| {
+            let config = Config {
+                config: Some(file(name, bytes)),
+                ..Config::default()
             };
-            assert_eq!(
-                decode(&[&mark[..], &bytes].concat()).unwrap(),
-                "name = 'n\u{fc}'"
-            );
-        }
-        assert_eq!(decode(b"a = 1\rb = 2\r\n").unwrap(), "a = 1\nb = 2\n");
-        assert_eq!(decode(b"name = 'n\xfc'"), None, "an old code page");
+            config.load_with(|_| None).map(|loaded| loaded.config)
+        };
+        let text = "\u{feff}app-version = 'n\u{fc}'\rshards = 2\r\n";
+        let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let config = load("wide.toml", &wide).unwrap();
+        assert_eq!(
+            (config.app_version.as_deref(), config.shards),
+            (Some("n\u{fc}"), Some(2))
+        );
+        let error = load("latin.toml", b"app-version = 'n\xfc'").unwrap_err();
+        assert!(error.message.contains("save it as UTF-8"), "{error}");
     }
 }

@@ -12,8 +12,9 @@
 //! # }
 //! ```
 //!
-//! A value from a flag, or set by the program, overrides an environment variable, which overrides the file. No setting is
-//! required: nodes without any find each other if one user runs them on one machine.
+//! A value from a flag, or set by the program, overrides an environment variable, which overrides the file. A node without state
+//! needs no setting: such nodes find each other if one user runs them on one machine. One with a replicated state or entities needs
+//! `data-dir` or `in-memory`, and looks for others only with `discover`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -28,6 +29,7 @@ mod node;
 mod passwords;
 mod settings;
 mod validation;
+mod variables;
 
 pub use error::{SetupError, SetupProblem};
 pub use layers::{Loaded, Origin, Setting};

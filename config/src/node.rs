@@ -26,7 +26,7 @@ const PORTS: u16 = 64;
 /// A node that has its port and its certificate, and can be started.
 #[derive(Debug)]
 pub struct PreparedNode {
-    config: Config,
+    loaded: Loaded,
     checked: Validated,
     name: NodeId,
     transport: Arc<QuicTransport>,
@@ -60,7 +60,7 @@ impl Loaded {
             format!("127.0.0.1:{}", FIRST_PORT - 1 + n)
         });
         let name = config.name.get_or_insert_with(|| format!("n{n}"));
-        if !config.non_member {
+        if !config.non_member && !config.in_memory {
             config
                 .data_dir
                 .get_or_insert_with(|| Path::new("data").join(name));
@@ -79,7 +79,7 @@ impl Loaded {
     ///
     /// Everything that is wrong with the settings; otherwise the first thing that fails.
     pub fn prepare(self) -> Result<PreparedNode, SetupError> {
-        for variable in self.unknown_variables() {
+        for variable in &self.unknown_variables {
             tracing::warn!(
                 variable,
                 "this variable is not a setting; `funk config check` lists them"
@@ -92,7 +92,7 @@ impl Loaded {
         };
         let transport = bind(&self.config, &checked, &name)?;
         Ok(PreparedNode {
-            config: self.config,
+            loaded: self,
             checked,
             name,
             transport,
@@ -126,12 +126,13 @@ impl PreparedNode {
     ///
     /// # Errors
     ///
-    /// See [`Builder::start`].
+    /// If the node has a replicated state or entities, and neither `data-dir` nor `in-memory` is set. Otherwise see [`Builder::start`].
     pub async fn start(
         self,
         describe: impl FnOnce(Builder) -> Builder,
     ) -> Result<Cluster, SetupError> {
-        let (config, checked) = (self.config, self.checked);
+        let (mut loaded, checked) = (self.loaded, self.checked);
+        let config = &loaded.config;
         let (mut addresses, mut names) = (Vec::new(), Vec::new());
         for host_port in checked.join {
             match host_port {
@@ -171,13 +172,21 @@ impl PreparedNode {
         if config.non_member {
             builder = builder.non_member();
         }
-        let started = describe(builder).start().await;
+        let mut builder = describe(builder);
+        loaded.has_state |= builder.has_state();
+        // The program may have chosen a storage itself.
+        loaded.config.in_memory |= loaded.config.data_dir.is_none() && !builder.lacks_storage();
+        let discovers = loaded.check()?.discover;
+        if builder.lacks_storage() {
+            builder = builder.storage(Storage::memory());
+        }
+        let started = builder.start().await;
         let cluster = started.map_err(|error| match error {
             StartError::Storage(error) => data_directory(error),
             error => SetupError::other(error),
         })?;
-        if checked.discover {
-            Discovery::begin(&cluster, config.tls.is_some());
+        if discovers {
+            Discovery::begin(&cluster, loaded.config.tls.is_some());
         }
         Ok(cluster)
     }

@@ -30,8 +30,8 @@ pub struct Config {
         arg(long, value_name = "ADDR,...", value_delimiter = ',')
     )]
     pub join: Vec<String>,
-    /// Look for nodes of the cluster on this machine and, with --tls, on the local network, by mDNS (default: only if neither
-    /// --listen nor --join is given)
+    /// Look for nodes of the cluster on this machine and, with --tls, on the local network, by mDNS (default: only for a
+    /// node without state, and only if neither --listen nor --join is given)
     #[cfg_attr(feature = "clap", arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL"))]
     pub discover: Option<bool>,
     /// Number of nodes that form a new cluster together, the same on all of them; 0 means only join an existing one
@@ -44,12 +44,16 @@ pub struct Config {
     /// Number of shards of a new cluster; an existing cluster keeps its own number (default: 1024)
     #[cfg_attr(feature = "clap", arg(long, value_name = "N"))]
     pub shards: Option<u32>,
-    /// Directory for the log and snapshots of this node alone; created if it does not exist (default: keep them in memory)
+    /// Directory for the log and snapshots of this node alone; created if it does not exist. A node with state needs this or
+    /// --in-memory
     #[cfg_attr(
         feature = "clap",
         arg(long, value_name = "DIR", conflicts_with = "non_member")
     )]
     pub data_dir: Option<PathBuf>,
+    /// Keep the log in memory: all state in it is lost when all nodes stop (the default for a node without state)
+    #[cfg_attr(feature = "clap", arg(long, conflicts_with = "data_dir"))]
+    pub in_memory: bool,
     /// Directory with ca.pem, NAME.pem and NAME.key (default: certificates that work on this machine only)
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR"))]
     pub tls: Option<PathBuf>,

@@ -98,6 +98,21 @@ impl Loaded {
         crate::node::check(&self.config, &self.check()?)
     }
 
+    /// Notes that the node has a replicated state or entities, so that [`verify`](Self::verify) applies the rules for those.
+    #[doc(hidden)]
+    pub fn with_state(mut self) -> Self {
+        self.has_state = true;
+        self
+    }
+
+    /// Keeps the defaults of a node without state. For `funk node`, whose counters are only a demonstration.
+    #[doc(hidden)]
+    pub fn with_disposable_state(mut self) -> Result<Self, SetupError> {
+        self.config.discover = Some(self.check()?.discover);
+        self.config.in_memory |= self.config.data_dir.is_none();
+        Ok(self)
+    }
+
     /// The values of settings that were not given.
     pub(crate) fn defaults(&self) -> Vec<(&'static str, String)> {
         let mut defaults = vec![
@@ -120,7 +135,7 @@ impl Loaded {
             defaults.push(("bootstrap-expect", checked.bootstrap_expect.to_string()));
             defaults.push(("discover", checked.discover.to_string()));
         }
-        let flags = ["non-voting", "non-member", "admit-by-hand"];
+        let flags = ["non-voting", "non-member", "admit-by-hand", "in-memory"];
         defaults.extend(flags.map(|flag| (flag, false.to_string())));
         defaults
     }
@@ -144,9 +159,22 @@ impl Loaded {
             );
         }
         let is_alone = config.join.is_empty();
-        let discover = config
-            .discover
-            .unwrap_or(is_alone && config.listen.is_none());
+        let has_no_address = is_alone && config.listen.is_none();
+        let discover = config.discover.unwrap_or(has_no_address && !self.has_state);
+        // Each machine with these settings would form a cluster of its own.
+        if self.has_state && has_no_address && config.discover.is_none() && config.tls.is_some() {
+            let what = "a node with state looks for others only on request: add --join with their addresses, --discover to find \
+                        them by mDNS, or --discover=false to run alone";
+            errors.found.push(what.to_owned());
+        }
+        if config.in_memory && config.data_dir.is_some() {
+            let dir = self.origin("data-dir");
+            errors.add(
+                "in-memory",
+                "true",
+                format!("--data-dir is set too ({dir}); leave one of them out"),
+            );
+        }
         let expect = config.bootstrap_expect.unwrap_or(u16::from(is_alone));
         if expect > 1 && is_alone && !discover {
             errors.found.push(format!(
@@ -216,6 +244,11 @@ impl Loaded {
         if config.non_member && (config.non_voting || config.data_dir.is_some()) {
             let what = "a non-member has no log and no vote: leave out --non-voting and --data-dir";
             errors.found.push(format!("--non-member: {what}"));
+        }
+        if self.has_state && !config.non_member && config.data_dir.is_none() && !config.in_memory {
+            let what = "this node has state, and no place for it: add --data-dir DIR (FUNK_DATA_DIR), or --in-memory \
+                        (FUNK_IN_MEMORY=true) to lose its log when it stops";
+            errors.found.push(what.to_owned());
         }
         match errors.found.is_empty() {
             true => Ok(checked),
@@ -339,6 +372,64 @@ mod tests {
             let error = lease(wrong).unwrap_err();
             assert!(error.contains("expected a number of seconds"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_node_with_state_needs_a_place_for_it_and_discovers_only_on_request() {
+        let check = |config: Config| {
+            config
+                .load()
+                .unwrap()
+                .with_state()
+                .check()
+                .map_err(|error| error.message)
+        };
+        let error = check(Config::default()).unwrap_err();
+        assert!(
+            error.contains("--data-dir") && error.contains("--in-memory"),
+            "{error}"
+        );
+        let placed = Config {
+            in_memory: true,
+            ..Config::default()
+        };
+        assert!(!check(placed.clone()).unwrap().discover);
+        assert!(
+            check(Config {
+                discover: Some(true),
+                ..placed.clone()
+            })
+            .unwrap()
+            .discover
+        );
+        assert!(
+            check(Config {
+                data_dir: Some("data".into()),
+                ..placed.clone()
+            })
+            .is_err()
+        );
+        assert!(
+            check(Config {
+                non_member: true,
+                ..Config::default()
+            })
+            .is_ok()
+        );
+
+        let networked = Config {
+            tls: Some("certificates".into()),
+            ..placed
+        };
+        assert!(check(networked.clone()).unwrap_err().contains("--discover"));
+        assert!(
+            !check(Config {
+                discover: Some(false),
+                ..networked
+            })
+            .unwrap()
+            .discover
+        );
     }
 
     #[test]

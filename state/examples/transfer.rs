@@ -122,7 +122,12 @@ fn simulate(seed: u64) -> Result<Vec<Account>, BoxError> {
             .kind(accounts)
             .store(store.clone())
             .build();
-        entities.install(builder.bootstrap_expect(3).shards(8))
+        entities.install(
+            builder
+                .bootstrap_expect(3)
+                .shards(8)
+                .storage(funk::Storage::dir("data")),
+        )
     });
     sim.start_many(3);
     sim.run_until_operational(Duration::from_secs(30))?;

@@ -27,7 +27,8 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let transport = funk::transport::memory::MemoryNetwork::new().transport();
 //! let entities = Entities::builder().kind(Kind::new("counter").on(add)).build();
-//! let node = funk::Cluster::builder("shop", "n1").transport(transport).bootstrap_expect(1);
+//! let node = funk::Cluster::builder("shop", "n1").transport(transport);
+//! let node = node.storage(funk::Storage::memory()); // In production: `Storage::dir`.
 //! let cluster = entities.install(node).start().await?;
 //! # assert!(cluster.operational(std::time::Duration::from_secs(60)).await);
 //!

@@ -57,7 +57,8 @@ impl Pair {
                 .service(Echo)
                 .versions(VersionRange { oldest, newest })
                 .seeds(seeds.clone())
-                .bootstrap_expect(2);
+                .bootstrap_expect(2)
+                .storage(funk::Storage::memory());
             nodes.push(builder.start().await?);
         }
         let owner = nodes[1].instance().clone();

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use funk::ids::{BootId, NodeId};
-use funk::internal::StorageChoice;
 use funk::runtime::Environment;
 use funk::store::files::Files;
 use funk::store::sim_disk::{SimDisk, Unsynced};
@@ -131,8 +130,8 @@ pub struct SimCluster {
 struct Program {
     describe: Describe,
     start_hooks: RefCell<Vec<StartHook>>,
-    /// The storage that each node's latest start has chosen.
-    storage: RefCell<BTreeMap<NodeId, StorageChoice>>,
+    /// Whether each node's latest start keeps its log in memory.
+    is_in_memory: RefCell<BTreeMap<NodeId, bool>>,
 }
 
 /// A node: what outlives its runs.
@@ -186,8 +185,8 @@ impl SimCluster {
     /// Creates a cluster without nodes. `describe` is called for every start of every node, to complete its builder with the
     /// service, the state and the number of nodes that form the cluster. Name, transport, seeds and boot id are already set.
     ///
-    /// Set the storage as the program does. [`Storage::dir`] becomes the node's simulated disk, whatever its path. A node without
-    /// that setting gets the disk too, although its log would be in memory in production: a test with faults warns of that.
+    /// Set the storage as the program does. [`Storage::dir`] becomes the node's simulated disk, whatever its path. A member without
+    /// a storage does not start, as in production.
     pub fn new(
         config: &SimulationConfig,
         describe: impl Fn(Builder, &SimNode) -> Builder + 'static,
@@ -199,7 +198,7 @@ impl SimCluster {
             program: Rc::new(Program {
                 describe: Box::new(describe),
                 start_hooks: RefCell::default(),
-                storage: RefCell::default(),
+                is_in_memory: RefCell::default(),
             }),
             seeds: Rc::default(),
             nodes: BTreeMap::new(),
@@ -523,9 +522,9 @@ impl SimCluster {
         }
     }
 
-    /// Where the program of a node has chosen to keep its log.
-    pub(crate) fn storage_choice(&self, node: &NodeId) -> Option<StorageChoice> {
-        self.program.storage.borrow().get(node).copied()
+    /// Whether the program of a node has chosen to keep its log in memory.
+    pub(crate) fn is_in_memory(&self, node: &NodeId) -> bool {
+        self.program.is_in_memory.borrow().get(node) == Some(&true)
     }
 
     /// Makes each fsync of a node take so much longer than its options say.
@@ -649,9 +648,9 @@ async fn live(
     let mut builder = (program.describe)(builder, &node);
     let simulated = builder.simulate(lock(&storage).clone(), snapshot_interval());
     program
-        .storage
+        .is_in_memory
         .borrow_mut()
-        .insert(node.name.clone(), simulated.storage);
+        .insert(node.name.clone(), simulated.is_in_memory);
     let cluster = match builder.start().await {
         Ok(cluster) => cluster,
         Err(error @ (StartError::Storage(_) | StartError::Raft(_))) => {

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use funk::ids::{Instance, NodeId};
-use funk::internal::StorageChoice;
 
 use crate::cluster::{Disk, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};
@@ -28,8 +27,6 @@ const WRITE_FAULT_DELAY: Duration = Duration::from_millis(30);
 
 const LOG_IN_MEMORY: &str = "the nodes keep their logs in memory, so the cluster has no leader any more once a majority restarts within a short time; \
                              set `Builder::storage` to `Storage::dir`";
-const STORAGE_UNSET: &str = "the program sets no storage, and its simulated nodes have disks. In production their logs would be in memory, and \
-                             restarts could end the cluster; set `Builder::storage` as in production";
 
 /// What the faults so far have left to undo.
 #[derive(Default)]
@@ -192,11 +189,8 @@ impl SimCluster {
     }
 
     fn warn_of_storage(&self, node: &NodeId) {
-        match self.storage_choice(node) {
-            _ if self.names().count() == 1 => {}
-            Some(StorageChoice::Unset) => warn(STORAGE_UNSET),
-            Some(StorageChoice::Memory) => warn(LOG_IN_MEMORY),
-            Some(StorageChoice::Durable) | None => {}
+        if self.names().count() > 1 && self.is_in_memory(node) {
+            warn(LOG_IN_MEMORY);
         }
     }
 

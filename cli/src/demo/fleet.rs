@@ -192,6 +192,7 @@ impl Fleet {
             .transport(transport.clone())
             .seeds(self.seeds.iter().copied())
             .bootstrap_expect(BOOTSTRAP_EXPECT as u16)
+            .storage(funk::Storage::memory())
             .shards(self.options.shards)
             .app_version(&format!("v{}", self.version))
             .timing(self.options.preset.timing());

@@ -100,7 +100,9 @@ pub(crate) struct CountingNodeArgs {
 }
 
 /// Runs a node with the service of counters.
-pub(crate) async fn run(arguments: CountingNodeArgs) -> Result<u8, Failure> {
+pub(crate) async fn run(mut arguments: CountingNodeArgs) -> Result<u8, Failure> {
+    let loaded = arguments.node.config.clone().load()?;
+    arguments.node.loaded = Some(loaded.with_disposable_state()?);
     let web = match &arguments.http {
         Some(address) => Some(Web::bind("--http", address, arguments.http_host).await?),
         None => None,
@@ -169,7 +171,7 @@ async fn watch(
         tokio::select! {
             biased;
             () = signals.next() => break true,
-            () = save.next() => match saving::save(cluster).await {
+            () = save.next() => match cluster.save_to_new_directory().await {
                 Ok(dir) => lines.saved(&dir),
                 Err(error) => tracing::error!(error, "this node's log and state could not be saved"),
             },

@@ -121,6 +121,10 @@ impl Settings {
                 }
             }
         }
+        let node = match own.contains_key("state") {
+            true => node.map(Loaded::with_state),
+            false => node,
+        };
         match node {
             Ok(node) if errors.is_empty() => Ok(Self { node, own }),
             node => {

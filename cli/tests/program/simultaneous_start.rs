@@ -47,6 +47,7 @@ async fn start(count: usize) {
                     .transport(transport)
                     .seeds(seeds)
                     .bootstrap_expect(count as u16)
+                    .storage(funk::Storage::memory())
                     .service(Echo)
                     .start()
                     .await

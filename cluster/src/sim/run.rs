@@ -164,7 +164,7 @@ impl Run {
             let builder = builder.bootstrap_expect(nodes.into()).shards(SHARDS);
             let app = match &program {
                 Program::App(app) => app,
-                // Without this default, `SimCluster` would give the node a disk.
+                // A program that takes its storage from its settings is tested with the weaker one.
                 Program::Service(describe) => return describe(builder.storage(Storage::memory())),
             };
             let is_new = versions.borrow_mut().start(&node.name);

@@ -106,7 +106,7 @@ fn a_test_with_its_own_random_faults_gets_a_timeline() {
             Entities::builder()
                 .kind(kind)
                 .build()
-                .install(node.shards(2))
+                .install(node.shards(2).storage(funk::Storage::dir("data")))
         });
         let (node, second) = (sim.start_many(1).remove(0), Duration::from_secs(1));
         assert!(sim.run_until_operational(10 * second).unwrap());

@@ -30,8 +30,8 @@ pub const MAX_SEEDS: usize = 64;
 
 /// Configures a node and starts it. Created by [`Cluster::builder`].
 ///
-/// Only a [`transport`](Self::transport) is required: with the defaults the node forms a cluster alone and keeps its log in
-/// memory. The setters never fail; [`start`](Self::start) reports all invalid settings together.
+/// Every node needs a [`transport`](Self::transport). With nothing else it forms a cluster alone. A member with seeds, a replicated
+/// state or entities also needs a [`storage`](Self::storage). The setters never fail; [`start`](Self::start) reports all invalid settings together.
 ///
 /// # Example
 ///
@@ -60,6 +60,8 @@ pub struct Builder {
     node: String,
     transport: Option<Arc<dyn Transport>>,
     tags: Vec<(String, String)>,
+    /// `None` if the program has not chosen one. The default depends on the seeds.
+    bootstrap_expect: Option<u16>,
     pub(super) settings: Settings,
     pub(super) parts: Parts,
 }
@@ -82,6 +84,7 @@ impl Cluster {
             node: node.to_owned(),
             transport: None,
             tags: Vec::new(),
+            bootstrap_expect: None,
             settings: Settings::default(),
             parts: Parts::default(),
         }
@@ -117,14 +120,14 @@ impl Builder {
 
     /// Sets how many nodes form a new cluster together if there is none yet. Use the same number on all of them.
     ///
-    /// - 1 (the default): this node forms a cluster alone. It first looks for an existing cluster that knows it, for three
-    ///   seconds by default. If it listens on a port that the system chose, no cluster can know its address: it looks for one
+    /// - 0 (the default with seeds): the node never forms a cluster, it only joins one.
+    /// - 1 (the default without seeds): this node forms a cluster alone. It first looks for an existing cluster that knows it, for
+    ///   three seconds by default. If it listens on a port that the system chose, no cluster can know its address: it looks for one
     ///   second if it has seeds, and not at all without any.
-    /// - 0: the node never forms a cluster, it only joins one. Use this for nodes that are added later.
     ///
     /// Choose more than half of the nodes that are first started together, so that they cannot form two clusters.
     pub fn bootstrap_expect(mut self, nodes: u16) -> Self {
-        self.settings.bootstrap_expect = nodes;
+        self.bootstrap_expect = Some(nodes);
         self
     }
 
@@ -270,10 +273,11 @@ impl Builder {
         self
     }
 
-    /// Sets where the node keeps its log: in memory by default, so that it is lost when the node stops.
+    /// Sets where the node keeps its log. Required for a member with seeds, a replicated state or entities. Any other node keeps
+    /// its log in memory by default, and a non-member has none.
     ///
-    /// Use [`Storage::dir`] for a cluster of several nodes. With logs in memory, it has no leader any more once a majority of its voters
-    /// restarts within a short time. A non-member has no log.
+    /// [`Storage::dir`] keeps what the node has acknowledged. [`Storage::memory`] suits tests: such a cluster loses everything when all
+    /// its nodes stop, and has no leader any more once a majority of its voters restarts within a short time.
     pub fn storage(mut self, storage: Storage) -> Self {
         self.parts.storage = Some(storage);
         self
@@ -325,7 +329,9 @@ impl Builder {
         Ok(cluster)
     }
 
-    fn check(self) -> Result<Checked, Vec<ConfigError>> {
+    fn check(mut self) -> Result<Checked, Vec<ConfigError>> {
+        let has_seeds = self.settings.has_seeds();
+        self.settings.bootstrap_expect = self.bootstrap_expect.unwrap_or(u16::from(!has_seeds));
         let mut errors = Vec::new();
         let mut wrong = |key: &'static str, value: String, allowed: String| {
             errors.push(ConfigError {
@@ -346,6 +352,11 @@ impl Builder {
                 "missing".to_owned(),
                 "pass one, for example `funk_quic::QuicTransport`".to_owned(),
             );
+        }
+        if self.lacks_storage() && (has_seeds || self.has_state()) {
+            let allowed = "add `.storage(Storage::dir(path))` to keep the node's log and state, or `.storage(Storage::memory())` \
+                           to lose them when it stops";
+            wrong("storage", "missing".to_owned(), allowed.to_owned());
         }
         let names = &self.settings.seed_names;
         for name in names {

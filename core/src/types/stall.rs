@@ -94,7 +94,7 @@ impl fmt::Display for Standstill {
             Self::NoClusterToJoin { nodes } => write!(
                 f,
                 "there is no cluster to join: {} answer, and none of them may form one; start the first nodes with \
-                 `bootstrap_expect`, or after a recovery start the recovered node",
+                 `--bootstrap-expect N` (`Builder::bootstrap_expect`), or after a recovery start the recovered node",
                 list(nodes)
             ),
             Self::NotTakenIn { nodes } => write!(

@@ -41,6 +41,7 @@ pub(crate) async fn clusters(count: usize, versions: VersionRange) -> Vec<Cluste
             .transport(transport)
             .seeds(seeds.clone())
             .bootstrap_expect(count as u16)
+            .storage(funk::Storage::memory())
             // The application holds the guards of these sockets, so any expiry would cut them off (rule S6).
             .timing(funk::Timing::wan())
             .versions(versions)

@@ -60,6 +60,7 @@ async fn node() {
         .transport(transport.unwrap())
         .seeds([address(1), address(2), address(3)])
         .bootstrap_expect(u16::from(n == 1))
+        .storage(funk::Storage::memory())
         .start();
     let cluster = cluster.await.unwrap();
     let app = Router::new().route("/orders/{key}", any(execute));

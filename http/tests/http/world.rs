@@ -105,6 +105,7 @@ impl World {
             .transport(transport.clone())
             .seeds((1..=3).map(addr))
             .bootstrap_expect(3)
+            .storage(funk::Storage::memory())
             .shards(64)
             .boot_id(BootId(n.into()))
             .start();

@@ -198,7 +198,7 @@ async fn c9_each_request_needs_its_certificate() {
     let entities = Entities::builder().kind(counters).build();
     let owner = node("owner").transport(bind(&authority, Certificate::Node, "owner"));
     let owner = entities
-        .install(owner.bootstrap_expect(1))
+        .install(owner.bootstrap_expect(1).storage(funk::Storage::memory()))
         .start()
         .await
         .unwrap();

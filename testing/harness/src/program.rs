@@ -195,6 +195,10 @@ impl Node {
         // Both kinds of runtime, however many processors this machine has.
         let threads = if arguments.contains(&"n2") { "2" } else { "1" };
         command.env("TOKIO_WORKER_THREADS", threads);
+        // A variable, because the last release has no such flag.
+        if arguments.contains(&"--state") && !arguments.contains(&"--data-dir") {
+            command.env("FUNK_IN_MEMORY", "true");
+        }
         let mut process = Process::spawn(command, test_dir, "node");
         let listening = process.event("listening");
         Self {

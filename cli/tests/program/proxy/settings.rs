@@ -203,3 +203,35 @@ fn the_check_rejects_what_a_start_rejects() {
     run(&scratch, &valid, &[], REQUIRED).succeeds();
     assert!(!std::path::Path::new(&log).exists());
 }
+
+#[test]
+fn a_proxy_with_state_needs_a_place_for_it_and_discovers_only_on_request() {
+    let scratch = Scratch::new("proxy-state-defaults");
+    for command in ["proxy", "config check"] {
+        let run = |variables| {
+            run(
+                &scratch,
+                &format!("{command} --state log"),
+                variables,
+                REQUIRED,
+            )
+        };
+        run(&[]).fails(2, &["--data-dir", "--in-memory"]);
+        run(&[("FUNK_IN_MEMORY", "true"), ("FUNK_DATADIR", "data")])
+            .fails(2, &["FUNK_DATADIR", "rename it to FUNK_DATA_DIR"]);
+    }
+    for (flags, discovers) in [
+        ("", "true"),
+        (" --discover=false", "false"),
+        (" --state log --in-memory", "false"),
+        (" --state log --in-memory --discover", "true"),
+    ] {
+        let shown = settings(run(
+            &scratch,
+            &format!("config check --json{flags}"),
+            &[],
+            REQUIRED,
+        ));
+        assert_eq!(shown["discover"][0], discovers, "{flags}");
+    }
+}

@@ -6,10 +6,21 @@ use crate::api::builder::Builder;
 use crate::raft::extension_state::ExtensionState;
 use crate::testing::observer::Observer;
 use crate::types::conditions::{Condition, Effect};
+use crate::types::ids::MemberKind;
 use crate::types::versions::VersionRange;
 
 #[doc(hidden)]
 impl Builder {
+    /// Whether the node has a replicated state or entities.
+    pub fn has_state(&self) -> bool {
+        self.parts.state.is_some() || self.parts.extension_state.is_some()
+    }
+
+    /// Whether the node has a log, and nothing says where to keep it.
+    pub fn lacks_storage(&self) -> bool {
+        self.parts.storage.is_none() && self.settings.kind != MemberKind::NonMember
+    }
+
     /// Keeps shards away from the node until its services have been [ready](crate::Service::ready) once (rule M10a). For `funk proxy`.
     pub fn starts_unready(mut self) -> Self {
         self.settings.starts_unready = true;

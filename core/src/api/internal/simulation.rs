@@ -7,22 +7,11 @@ use crate::storage::Storage;
 use crate::types::ids::{MemberKind, ShardId};
 use crate::types::settings::Settings;
 
-/// Where a program has chosen to keep its log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StorageChoice {
-    /// It has not chosen. In production its log would be in memory.
-    Unset,
-    /// In memory.
-    Memory,
-    /// On a disk, or nowhere because the node is no member.
-    Durable,
-}
-
 /// What [`Builder::simulate`] has found.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulated {
-    /// Where the program keeps its log.
-    pub storage: StorageChoice,
+    /// Whether the node is a member, and keeps its log in memory.
+    pub is_in_memory: bool,
     /// Whether the program has a service or a replicated state of its own.
     pub is_traced: bool,
 }
@@ -31,16 +20,13 @@ pub struct Simulated {
 impl Builder {
     /// Adapts a complete description of a node to a simulation.
     ///
-    /// `disk` replaces a data directory, and is also used if no storage was chosen. `snapshot_every` applies to a program with a replicated
-    /// state, unless it has changed that setting.
+    /// `disk` replaces a data directory. `snapshot_every` applies to a program with a replicated state, unless
+    /// it has changed that setting.
     pub fn simulate(&mut self, disk: Storage, snapshot_every: Option<u64>) -> Simulated {
-        let storage = match &self.parts.storage {
-            _ if self.settings.kind == MemberKind::NonMember => StorageChoice::Durable,
-            None => StorageChoice::Unset,
-            Some(chosen) if chosen.has_files() => StorageChoice::Durable,
-            Some(_) => StorageChoice::Memory,
-        };
-        if self.parts.storage.as_ref().is_none_or(Storage::is_dir) {
+        let chosen = self.parts.storage.as_ref();
+        let is_in_memory =
+            self.settings.kind != MemberKind::NonMember && !chosen.is_some_and(Storage::has_files);
+        if chosen.is_some_and(Storage::is_dir) {
             self.parts.storage = Some(disk);
         }
         if let Some(entries) = snapshot_every
@@ -50,8 +36,11 @@ impl Builder {
             self.settings.snapshot_every = entries;
         }
         // Nodes that have lost their logs may form a new cluster, whose entries have the same indexes.
-        let is_traced = traced::wrap(&mut self.parts, storage != StorageChoice::Memory);
-        Simulated { storage, is_traced }
+        let is_traced = traced::wrap(&mut self.parts, !is_in_memory);
+        Simulated {
+            is_in_memory,
+            is_traced,
+        }
     }
 }
 

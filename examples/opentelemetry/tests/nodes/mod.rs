@@ -27,6 +27,7 @@ pub(crate) async fn start(count: u16) -> Vec<Cluster> {
             .service(HandOn)
             .seeds(seeds.clone())
             .bootstrap_expect(count)
+            .storage(funk::Storage::memory())
             .start();
         nodes.push(started.await.unwrap());
     }

@@ -519,6 +519,7 @@ fn describe(
         .voters(plan.voters)
         .shards(plan.shards)
         .snapshot_every(plan.snapshot_every)
+        .storage(funk::Storage::dir("data"))
         .state(replica)
         .service(service)
         .observer(shared.watcher(at));

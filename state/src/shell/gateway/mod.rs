@@ -95,8 +95,7 @@ impl Gateway {
         cluster: &Cluster,
         on_delivery: OnDelivery,
     ) -> Option<BoxFuture<'static, ()>> {
-        self.replica
-            .attach(cluster, self.log.is_some(), on_delivery);
+        self.replica.attach(cluster, on_delivery);
         Some(Box::pin(self.log.clone()?.watch_space()))
     }
 

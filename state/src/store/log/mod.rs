@@ -103,15 +103,10 @@ impl LogStore {
         }))
     }
 
-    pub(crate) fn attach(&self, cluster: &Cluster, is_used: bool, on_delivery: OnDelivery) {
+    pub(crate) fn attach(&self, cluster: &Cluster, on_delivery: OnDelivery) {
         _ = self.0.on_delivery.set(on_delivery);
         cluster.extend(members::SERVICE, Arc::new(self.clone()));
-        if self.0.node.set(cluster.watch()).is_ok() && is_used && !cluster.is_durable() {
-            tracing::warn!(
-                node = %cluster.node_id(),
-                "entities are kept in the log, but this node has no data directory, so they are lost when all nodes stop; set --data-dir"
-            );
-        }
+        _ = self.0.node.set(cluster.watch());
     }
 
     /// Whether it has never held entities.

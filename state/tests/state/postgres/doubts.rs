@@ -35,6 +35,7 @@ async fn e5a_the_fence_tells_whether_postgres_has_applied_a_batch() {
     let builder = funk::Cluster::builder("test", "n1")
         .transport(MemoryNetwork::new().transport())
         .bootstrap_expect(1)
+        .storage(funk::Storage::memory())
         .shards(1);
     let client = EntityClient::from(entities.install(builder).start().await.unwrap());
     let add = || tokio::spawn(client.ask("k", Add).deadline(TIMEOUT).into_future());

@@ -16,6 +16,7 @@ async fn start_node(url: &str) -> (Cluster, EntityClient) {
     let node = Cluster::builder("test", "n1")
         .transport(MemoryNetwork::new().transport())
         .bootstrap_expect(1)
+        .storage(funk::Storage::memory())
         .shards(4);
     let cluster = entities.install(node).start().await.unwrap();
     let client = EntityClient::from(cluster.clone());

@@ -93,7 +93,12 @@ async fn a_state_that_panics_on_its_thread_stops_the_node() {
         }
     }
     let node = Cluster::builder("panics", "n1").transport(MemoryNetwork::new().transport());
-    let node = node.state(Fragile).start().await.unwrap();
+    let node = node
+        .state(Fragile)
+        .storage(funk::Storage::memory())
+        .start()
+        .await
+        .unwrap();
     assert!(node.operational(PATIENCE).await);
     let _ = node.propose("entry").await;
     assert_fails(&node, "panicked").await;

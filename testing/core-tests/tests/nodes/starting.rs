@@ -144,6 +144,34 @@ fn the_initiator_dies_while_the_cluster_forms() {
 }
 
 #[test]
+fn a_node_with_seeds_or_state_must_choose_a_storage_and_one_with_seeds_forms_no_cluster() {
+    simulate(async {
+        let network = MemoryNetwork::new();
+        let node = || {
+            Cluster::builder("test", "n1")
+                .transport(network.transport())
+                .shards(4)
+        };
+        let seeded = || node().seeds([([127, 0, 0, 1], 1).into()]);
+        for builder in [seeded(), node().state(crate::common::Counters::default())] {
+            let Err(StartError::Config(errors)) = builder.start().await else {
+                panic!("it must not start");
+            };
+            assert_eq!(
+                Vec::from_iter(errors.iter().map(|error| error.key)),
+                ["storage"]
+            );
+        }
+        seeded().non_member().start().await.unwrap().stop().await;
+        for (builder, forms) in [(seeded(), false), (seeded().bootstrap_expect(1), true)] {
+            let cluster = builder.storage(Storage::memory()).start().await.unwrap();
+            assert_eq!(cluster.operational(Duration::from_secs(10)).await, forms);
+            cluster.stop().await;
+        }
+    });
+}
+
+#[test]
 fn everything_wrong_with_a_description_is_said_at_once() {
     simulate(async {
         let timing = Timing {

@@ -16,6 +16,7 @@ async fn second_n1(world: &World, boot: u64) -> Cluster {
         .transport(world.network.transport_at(addr).unwrap())
         .seeds(world.seeds.clone())
         .bootstrap_expect(3)
+        .storage(funk::Storage::memory())
         .shards(64)
         .boot_id(BootId(boot))
         .service(CounterService(counters.clone()))

@@ -90,7 +90,8 @@ async fn start(hangs: &Hangs) -> Vec<Cluster> {
             .seeds(seeds.clone())
             // A busy machine is no dead one.
             .timing(Timing::wan())
-            .bootstrap_expect(2);
+            .bootstrap_expect(2)
+            .storage(funk::Storage::memory());
         nodes.push(builder.start().await.unwrap());
     }
     for node in &nodes {

@@ -31,6 +31,7 @@ impl Scene {
         let mut sim = SimCluster::new(&SimulationConfig::new(seed), |builder, node| {
             let builder = builder
                 .bootstrap_expect(3)
+                .storage(funk::Storage::dir("data"))
                 .shards(12)
                 .timing(funk::Timing::auto());
             builder.tag("zone", node.name.as_str()).service(Writer)

@@ -19,7 +19,11 @@ fn cluster(count: u16) -> (SimCluster, Vec<NodeId>) {
         } else {
             "east"
         };
-        builder.bootstrap_expect(count).shards(4).tag("zone", zone)
+        builder
+            .bootstrap_expect(count)
+            .storage(funk::Storage::dir("data"))
+            .shards(4)
+            .tag("zone", zone)
     });
     let nodes = sim.start_many(count.into());
     assert!(sim.run_until_operational(TIMEOUT).unwrap());

@@ -21,7 +21,11 @@ impl Service for Panicking {
 
 fn cluster() -> SimCluster {
     let mut sim = SimCluster::new(&SimulationConfig::new(7), |builder, _| {
-        builder.bootstrap_expect(1).shards(1).service(Panicking)
+        builder
+            .bootstrap_expect(1)
+            .storage(funk::Storage::dir("data"))
+            .shards(1)
+            .service(Panicking)
     });
     sim.start_many(1);
     assert!(sim.run_until_operational(SECOND * 10).unwrap());

@@ -56,7 +56,7 @@ fn long_the_example_of_the_runner_holds_for_300_seeds() {
 }
 
 #[test]
-fn a_program_that_sets_no_storage_gets_a_warning_and_a_data_directory_stays_simulated() {
+fn a_simulated_node_has_the_storage_of_its_program() {
     let runner = with_faults("kill n1 at 100ms for 100ms");
     let summary = |describe: fn(Builder) -> Builder| {
         runner
@@ -64,7 +64,15 @@ fn a_program_that_sets_no_storage_gets_a_warning_and_a_data_directory_stays_simu
             .unwrap()
             .to_string()
     };
-    assert!(summary(|builder| builder).contains("warning: the program sets no storage"));
+    let unset = runner.explore(&|trial| example(trial, |builder| builder));
+    assert!(
+        unset
+            .unwrap_err()
+            .to_string()
+            .contains("storage is missing")
+    );
+    let in_memory = summary(|builder| builder.storage(Storage::memory()));
+    assert!(in_memory.contains("warning: the nodes keep their logs in memory"));
     assert!(!summary(on_disk).contains("warning"));
     assert!(!std::path::Path::new("data").exists());
 }

@@ -85,7 +85,10 @@ impl Scene {
             if old.contains(&node.name.as_str()) {
                 versions.newest = 3;
             }
-            let builder = builder.bootstrap_expect(nodes as u16).shards(20);
+            let builder = builder
+                .bootstrap_expect(nodes as u16)
+                .storage(funk::Storage::dir("data"))
+                .shards(20);
             builder.versions(versions).service(service.clone())
         });
         let mut names = sim.start_many(nodes);

@@ -119,7 +119,11 @@ fn a_program_without_an_app_has_a_hook_after_each_start() {
     let runner = runner.faults("kill n2 at 10ms for 50ms".parse().unwrap());
     let outcome = runner.run(|trial| {
         let config = SimulationConfig::new(trial.seed);
-        let mut sim = SimCluster::new(&config, |node, _| node.bootstrap_expect(3).shards(4));
+        let mut sim = SimCluster::new(&config, |node, _| {
+            node.bootstrap_expect(3)
+                .storage(funk::Storage::dir("data"))
+                .shards(4)
+        });
         let starts = Rc::new(Cell::new(0));
         let counted = starts.clone();
         sim.on_start(move |_, _| counted.set(counted.get() + 1));

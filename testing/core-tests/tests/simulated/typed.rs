@@ -59,7 +59,11 @@ impl Handle<AddOne> for Counters {
 fn check_under_faults(counters: Counters) -> Result<(), String> {
     let mut sim = SimCluster::new(&SimulationConfig::new(SEED), move |builder, _| {
         let service = Typed::new(counters.clone()).handles::<AddOne>();
-        builder.bootstrap_expect(3).shards(8).service(service)
+        builder
+            .bootstrap_expect(3)
+            .storage(funk::Storage::dir("data"))
+            .shards(8)
+            .service(service)
     });
     sim.start_many(3);
     let history = History::default();

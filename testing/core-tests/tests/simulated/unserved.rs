@@ -50,7 +50,11 @@ fn errors(service: Acquire, network: Network) -> Vec<CallError> {
         ..SimulationConfig::new(1)
     };
     let mut sim = SimCluster::new(&config, move |builder, _| {
-        builder.bootstrap_expect(3).shards(SHARDS).service(service)
+        builder
+            .bootstrap_expect(3)
+            .storage(funk::Storage::dir("data"))
+            .shards(SHARDS)
+            .service(service)
     });
     sim.start_many(3);
     sim.run_for(Duration::from_secs(2)).unwrap();

@@ -311,7 +311,7 @@ async fn the_log_store_conforms() {
                 .extension_state(store.clone());
             let cluster = builder.start().await.unwrap();
             assert!(cluster.operational(Duration::from_secs(30)).await);
-            store.attach(&cluster, true, Box::new(|_| ()));
+            store.attach(&cluster, Box::new(|_| ()));
             conformance::check_data(&store).await;
             assert_eq!(store.stored_bytes().is_some(), has_file);
         };
