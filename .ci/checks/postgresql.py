@@ -15,7 +15,7 @@ from .processes import Processes
 def start_postgresql(processes: Processes, host: str = "127.0.0.1") -> str:
     """Starts a server that ends with the other processes, and returns its URL.
 
-    It asks for no password, so choose another `host` only in a network namespace of the check.
+    It asks for no password and has no TLS, so choose another `host` only in a network namespace of the check.
     """
     initdb = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
     if not initdb:
@@ -34,7 +34,7 @@ def start_postgresql(processes: Processes, host: str = "127.0.0.1") -> str:
     # Its workers leave its process group. On this signal it ends them at once, and frees its shared memory.
     server.kill_signal = signal.SIGQUIT
     processes.until("PostgreSQL", lambda: succeeds(programs / "pg_isready", "-h", host, "-p", port, "-U", "funk", "-d", "postgres"))
-    return f"postgresql://funk@{host}:{port}/postgres"
+    return f"postgresql://funk@{host}:{port}/postgres" + ("" if host == "127.0.0.1" else "?sslmode=disable")
 
 
 @contextmanager

@@ -18,6 +18,9 @@ pub(super) type Connection =
     tokio_postgres::Connection<Socket, <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream>;
 type Connected = (Client, Connection, Canceller);
 
+const TLS_HINT: &str = "; a server beyond this machine needs TLS. Switch that on in the server, or add sslmode=disable to the URL to send \
+                        passwords and entities unencrypted";
+
 pub(super) struct Connector {
     settings: Arc<Settings>,
     /// The host and address that worked last. They are tried first, so that a dead host delays only one connection.
@@ -110,6 +113,10 @@ impl Connector {
             #[cfg(unix)]
             Address::Unix(_) => config.ssl_mode(SslMode::Disable),
         };
+        let needs_tls = matches!(address, Address::Tcp(address) if self.settings.tls.is_required_for(address.ip()));
+        if needs_tls {
+            config.ssl_mode(SslMode::Require);
+        }
         let mut result = config.connect(login.tls.clone()).await;
         // pg_hba.conf may have only a `hostnossl` line for this client.
         let code = result.as_ref().err().and_then(|error| error.code());
@@ -124,8 +131,13 @@ impl Connector {
             result = Ok(plain);
         }
         let (client, connection) = result.map_err(|error| match causes(&error) {
-            // The driver has no type for this error. Only the hint depends on its text.
+            // The driver has no types for these errors. Only the hints depend on their text.
             text if text.contains("password missing") => text + &login.password_hint,
+            text if needs_tls
+                && (text.contains("not support TLS") || text.contains("pg_hba.conf")) =>
+            {
+                text + TLS_HINT
+            }
             text => text,
         })?;
         let canceller = Canceller {

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use funk::ShardId;
 use funk::runtime::Environment;
 use tokio_postgres::Row;
+use tokio_postgres::error::DbError;
 use tokio_postgres::types::Type;
 
 use super::control::Control;
@@ -125,7 +126,7 @@ impl PostgresStore {
     /// Creates a store for a URL such as `postgres://user:password@host/database?sslmode=verify-full`. Connects on first use.
     ///
     /// As in psql, the `PG*` environment variables and libpq's files supply what the URL omits. The parameter `schema` selects the
-    /// schema of the tables. `docs/operating/postgresql.md` has the details.
+    /// schema of the tables. Without `sslmode`, a server beyond this machine needs TLS. `docs/operating/postgresql.md` has the details.
     ///
     /// # Errors
     ///
@@ -161,8 +162,12 @@ impl PostgresStore {
         template: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, StoreError> {
+        // Without a schema, the search path could lead to another cluster's tables.
+        let unopened =
+            || StoreError::NotApplied("PostgreSQL: the store is not open yet".to_owned());
+        let schema = self.schema().ok_or_else(unopened)?;
         self.pool
-            .query(&expand(template, self.schema()), parameters)
+            .query(&expand(template, Some(schema)), parameters)
             .await
     }
 
@@ -250,13 +255,23 @@ fn due_row(row: &Row) -> Result<(u64, ShardId, Bytes), StoreError> {
 }
 
 /// The error with its causes: tokio-postgres says only "db error".
-fn causes(error: &dyn std::error::Error) -> String {
+fn causes(error: &(dyn std::error::Error + 'static)) -> String {
+    // A detail may quote a row, and this text appears on ports without a login. The server's log has it.
+    let text = |cause: &(dyn std::error::Error + 'static)| match cause.downcast_ref::<DbError>() {
+        Some(error) => {
+            let hint = error.hint().map(|hint| format!("\nHINT: {hint}"));
+            let (severity, code, message) =
+                (error.severity(), error.code().code(), error.message());
+            format!("{severity} {code}: {message}{}", hint.unwrap_or_default())
+        }
+        None => cause.to_string(),
+    };
     let causes = std::iter::successors(Some(error), |error| error.source());
-    let causes: Vec<_> = causes.map(ToString::to_string).collect();
+    let causes: Vec<_> = causes.map(text).collect();
     causes.join(": ")
 }
 
-fn describe(error: &dyn std::error::Error) -> String {
+fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     format!("PostgreSQL: {}", causes(error))
 }
 

@@ -1,5 +1,7 @@
 //! Repairs the feed's serial numbers when their sequence is behind, as it is after a move by logical replication (rule H11).
 
+use tokio_postgres::error::SqlState;
+
 use super::{PostgresStore, quoted};
 use crate::mutants::{Mutant, mutated};
 use crate::store::StoreError;
@@ -21,7 +23,8 @@ const RENUMBER: &str = "
 /// Whether a commit's number was taken or too low. These parts of the errors do not depend on the server's language.
 fn is_sequence_behind(error: &StoreError) -> bool {
     let text = error.to_string();
-    let is_taken = text.contains("funk_feed_pkey") && text.contains("(id)=(");
+    let is_taken =
+        text.contains("funk_feed_pkey") && text.contains(SqlState::UNIQUE_VIOLATION.code());
     (is_taken || text.contains("funk_feed_id_seq is behind at"))
         && !mutated(Mutant::FeedTrustsSequence)
 }

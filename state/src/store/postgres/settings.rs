@@ -216,6 +216,22 @@ mod tests {
     }
 
     #[test]
+    fn only_addresses_of_this_machine_go_without_tls_by_default() {
+        let tls = parse("u@db").unwrap().tls;
+        let is_required = |address: &str| tls.is_required_for(address.parse().unwrap());
+        let local = [
+            "127.0.0.1",
+            "127.9.9.9",
+            "::1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+        ];
+        assert!(!local.into_iter().any(is_required));
+        let remote = ["10.0.0.1", "fe80::1", "::ffff:10.0.0.1"];
+        assert!(remote.into_iter().all(is_required));
+    }
+
+    #[test]
     fn hosts_are_paired_with_their_ports() {
         for (url, expected) in [
             (

@@ -1,5 +1,6 @@
 //! libpq's TLS parameters and the files that they name.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +20,8 @@ use crate::types::error::Error;
 
 pub(super) struct Tls {
     pub(super) mode: SslMode,
+    /// Whether neither `sslmode` nor `sslrootcert=system` has chosen the mode.
+    is_default: bool,
     pub(super) verifies_chain: bool,
     pub(super) verifies_name: bool,
     /// `None`: the system's CAs.
@@ -52,6 +55,7 @@ impl Tls {
                 "verify-full",
             ],
         )?;
+        let is_default = level.is_none() && !is_system;
         let level = level.unwrap_or(if is_system { "verify-full" } else { "prefer" });
         let mode = match level {
             "disable" => SslMode::Disable,
@@ -88,6 +92,7 @@ impl Tls {
         }
         Ok(Self {
             mode,
+            is_default,
             verifies_chain,
             verifies_name: level == "verify-full" || is_system,
             ca_file: ca_file.filter(|_| !is_system),
@@ -95,6 +100,12 @@ impl Tls {
             versions: versions(parameters)?,
             sends_name: parameters.choice("sslsni", &["0", "1"])? != Some("0"),
         })
+    }
+
+    /// Whether TLS is required only because this address is beyond this machine. libpq would fall back to plain text.
+    pub(super) fn is_required_for(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.is_default && !address.is_loopback() && !address.is_unspecified()
     }
 
     /// Reads the files. Each connection does so again, because certificates are rotated.

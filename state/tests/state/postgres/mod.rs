@@ -5,6 +5,7 @@ mod connecting;
 mod doubts;
 mod feed;
 mod functions;
+mod remote;
 mod sessions;
 mod tables;
 
