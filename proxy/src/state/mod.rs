@@ -129,6 +129,10 @@ pub(crate) struct StateArgs {
     /// postgres://USER@HOST/DATABASE, with the password in PGPASSWORD
     #[arg(long, value_name = "STORE")]
     state: Option<StoreUrl>,
+    /// Name of this installation, for nodes without lasting data directories: a new cluster with the same name takes over the database
+    /// of the one before. Give staging another name
+    #[arg(long, value_name = "NAME", requires = "state")]
+    state_owner: Option<String>,
     /// Size from which --state log rejects growth, in MiB [default: 65536; without --data-dir 256, and at most 768]
     #[arg(long, value_name = "MIB", value_parser = state_limit)]
     state_limit: Option<usize>,
@@ -263,6 +267,7 @@ impl State {
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)
+            .store_owner(arguments.state_owner.as_deref().unwrap_or_default())
             .timer_concurrency(
                 arguments
                     .timer_concurrency
@@ -277,9 +282,6 @@ impl State {
         if let Some(mib) = arguments.state_limit {
             entities = entities.log_limit(mib << 20);
         }
-        let asked = upstream.clone();
-        entities = with_discovery(entities, move || changes::discover(asked.clone()))
-            .feed(arguments.feed.unwrap_or(0) << 20);
         if !arguments.credential_headers.is_empty() {
             entities = entities.credential_headers(arguments.credential_headers);
         }
@@ -291,6 +293,9 @@ impl State {
             jobs: arguments.job.is_some(),
         };
         let (urls, listener) = Urls::bind(handlers, files).await?;
+        let (asked, token) = (upstream.clone(), urls.proxy_token.clone());
+        let discover = move || changes::discover(asked.clone(), token.clone());
+        entities = with_discovery(entities, discover).feed(arguments.feed.unwrap_or(0) << 20);
         if let Some(path) = arguments.state_url_file {
             let failed = |error| {
                 StartError::Setting(format!(

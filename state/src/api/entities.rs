@@ -48,6 +48,7 @@ impl Entities {
             log_limit: None,
             settings: Settings {
                 awaits_restore: false,
+                store_owner: None,
                 feed_bytes: None,
                 idle_timeout: Duration::from_secs(300),
                 memory_budget: None,
@@ -171,6 +172,15 @@ impl EntitiesBuilder {
     /// Sets whether a new cluster with an empty store serves no entities until a [restore](crate::EntityClient::restore): no by default.
     pub fn await_restore(mut self, awaits: bool) -> Self {
         self.settings.awaits_restore = awaits;
+        self
+    }
+
+    /// Names this installation in its database, for nodes without data directories. They form a new cluster whenever all have stopped.
+    ///
+    /// A new cluster with the same name takes the database over once the former one has gone. Any other waits for
+    /// [`use_store`](crate::EntityClient::use_store). So give staging another name than production. An empty name, the default, matches none.
+    pub fn store_owner(mut self, name: &str) -> Self {
+        self.settings.store_owner = (!name.is_empty()).then(|| name.to_owned());
         self
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::NodeId;
+use funk::ids::ClusterId;
 use funk::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,12 @@ const LEASE: Duration = Duration::from_secs(10);
 const FORGET_LEASE_MS: u64 = 7 * 86_400_000;
 /// Room above the store's fences for claims of the former cluster that are still in flight.
 const EPOCH_MARGIN: u64 = 1 << 24;
+/// A renewal that is so much later than a node's first look was not merely in flight when its cluster stopped.
+const RENEWAL_MARGIN_MS: u64 = 1_000;
 const FORMAT: u8 = 1;
+
+pub(crate) const FOREIGN: &str = "this database belongs to another cluster; give this one its own database, or its own schema=NAME in the URL. Only if \
+    it replaces the other for good, run `funk state use-store`. Nodes that lose their data directories at each stop need --state-owner (FUNK_STATE_OWNER)";
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_extend(value, vec![FORMAT])
@@ -51,7 +57,7 @@ impl StoreId {
         };
         format!(
             "the cluster keeps its entities in {remembered}, but this node's store is {own}; correct the setting (--state) and restart. To change the \
-             store, start all nodes with the new one, and run `funk state restore` or `funk state use-store`"
+             store, start all nodes with the new one, and run `funk state restore FILE` or `funk state use-store`"
         )
     }
 }
@@ -130,10 +136,27 @@ pub(crate) struct Holder {
     pub(crate) boot: u64,
 }
 
+/// The `--state-owner` of a cluster. It counts only while the control record names that cluster. Stored by position.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) cluster: u128,
+    pub(crate) name: String,
+}
+
+/// On what grounds a node may take another cluster's database (rule O2).
+#[derive(Clone, Copy)]
+pub(crate) enum Mandate<'a> {
+    /// It acts by itself, with this `--state-owner`.
+    Settings(Option<&'a str>),
+    /// An operator has ordered it.
+    Order,
+}
+
 /// What a node has read from a database.
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) record: Option<ControlRecord>,
+    pub(crate) owner: Option<Owner>,
     /// When each was last renewed.
     pub(crate) leases: BTreeMap<Holder, u64>,
     /// By the database's clock, like the leases.
@@ -145,6 +168,12 @@ pub(crate) struct Found {
 }
 
 impl Found {
+    /// The `--state-owner` of the cluster that has the database.
+    pub(crate) fn owner_name(&self) -> Option<&str> {
+        let (owner, record) = self.owner.as_ref().zip(self.record.as_ref())?;
+        (owner.cluster == record.cluster).then_some(owner.name.as_str())
+    }
+
     fn holders(&self) -> impl Iterator<Item = &Holder> {
         let leases = self.leases.iter();
         let valid = leases
@@ -168,11 +197,20 @@ impl Found {
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Decision {
     Use,
-    /// It is new, or its cluster has gone.
+    /// It is new, or its cluster has gone and this one may follow it.
     TakeOver,
     /// It has lost changes. Discard the caches, call [`Tenancy::forget_lease`], and decide again.
     RolledBack,
     Reject(String),
+}
+
+/// Another cluster that has the database.
+#[derive(Clone, Copy)]
+struct Rival {
+    cluster: u128,
+    /// When this node first saw that, by the database's clock.
+    since_ms: u64,
+    has_renewed: bool,
 }
 
 /// What a node remembers between two checks of a database.
@@ -181,6 +219,7 @@ pub(crate) struct Tenancy {
     /// The record's id and takeovers, and the time that the last acknowledged renewal has written.
     lease: Option<(u64, u64, u64)>,
     failed_at: Option<Time>,
+    rival: Option<Rival>,
 }
 
 impl Tenancy {
@@ -200,10 +239,26 @@ impl Tenancy {
         self.failed_at = Some(now);
     }
 
+    /// Returns whether this node has ever seen `cluster` renew a lease, since that has had the database.
+    fn watch(&mut self, cluster: u128, found: &Found) -> bool {
+        self.rival.take_if(|rival| rival.cluster != cluster);
+        let rival = self.rival.get_or_insert(Rival {
+            cluster,
+            since_ms: found.now_ms,
+            has_renewed: false,
+        });
+        let after_ms = rival.since_ms + RENEWAL_MARGIN_MS;
+        let mut leases = found.leases.iter();
+        rival.has_renewed |=
+            leases.any(|(holder, at_ms)| holder.cluster == cluster && *at_ms > after_ms);
+        rival.has_renewed
+    }
+
     /// `expected` is the id of the cluster's database, and `peers` are the other nodes that say they are using it.
     pub(crate) fn decide(
-        &self,
+        &mut self,
         me: &Holder,
+        mandate: Mandate<'_>,
         expected: Option<u64>,
         peers: &[NodeId],
         found: &Found,
@@ -239,8 +294,18 @@ impl Tenancy {
             ));
         }
         if record.cluster == me.cluster {
+            self.rival = None;
             return Decision::Use;
         }
+        let has_run = self.watch(record.cluster, found) && !mutated(Mutant::RecoveredCopyTakesOver);
+        let may_follow = match mandate {
+            Mandate::Order => true,
+            Mandate::Settings(owner) => {
+                owner.is_some_and(|owner| Some(owner) == found.owner_name())
+                    || (ClusterId(me.cluster).replaces(ClusterId(record.cluster)) && !has_run)
+                    || mutated(Mutant::TakeoverWithoutOrder)
+            }
+        };
         // After an outage all leases have expired, and their holders get time to renew them.
         let follows_outage = self.failed_at.is_some_and(|at| now.since(at) < LEASE);
         let mut holders = found
@@ -249,10 +314,11 @@ impl Tenancy {
         match holders.find(|holder| holder.cluster == record.cluster) {
             Some(holder) if !mutated(Mutant::StoreLeaseIgnored) => Decision::Reject(format!(
                 "another cluster is using this database (its node {}); join that cluster, or use another database or schema. If it has \
-                 crashed, this one takes over within {LEASE:?}",
+                 crashed, its lease ends within {LEASE:?}",
                 holder.node
             )),
-            _ => Decision::TakeOver,
+            _ if may_follow => Decision::TakeOver,
+            _ => Decision::Reject(FOREIGN.to_owned()),
         }
     }
 }
@@ -267,6 +333,11 @@ mod tests {
             node: NodeId::new("n1").unwrap(),
             boot: 2,
         }
+    }
+
+    fn owner(cluster: u128) -> Owner {
+        let name = "shop".to_owned();
+        Owner { cluster, name }
     }
 
     #[test]
@@ -293,6 +364,7 @@ mod tests {
             [1, 0, 1, 7, 2][..]
         );
         assert_eq!(encode(&holder(5)), b"\x01\x05\x02n1\x02"[..]);
+        assert_eq!(encode(&owner(5)), b"\x01\x05\x04shop"[..]);
     }
 
     #[test]
@@ -302,19 +374,25 @@ mod tests {
             Tenancy::default(),
             Time::default(),
         );
-        record.take_over(1, 0, 0, 7);
-        let found = Found {
+        record.take_over(1 << 64, 0, 0, 7);
+        let mut found = Found {
             record: Some(record),
-            leases: [(holder(1), 0)].into(),
+            owner: Some(owner(1 << 64)),
+            leases: [(holder(1 << 64), 0)].into(),
             now_ms: 60_000,
             lacks_commit: false,
             has_readers: false,
         };
-        let takes_over = |tenancy: &Tenancy, now| {
-            tenancy.decide(&holder(2), None, &[], &found, now) == Decision::TakeOver
+        let takes_over = |tenancy: &mut Tenancy, found: &Found, now| {
+            let mandate = Mandate::Settings(Some("shop"));
+            tenancy.decide(&holder(2), mandate, None, &[], found, now) == Decision::TakeOver
         };
-        assert!(takes_over(&tenancy, start));
+        assert!(takes_over(&mut tenancy, &found, start));
         tenancy.failed(start);
-        assert!(!takes_over(&tenancy, start + LEASE / 2) && takes_over(&tenancy, start + LEASE));
+        assert!(!takes_over(&mut tenancy, &found, start + LEASE / 2));
+        assert!(takes_over(&mut tenancy, &found, start + LEASE));
+        // A takeover by an earlier release leaves the row of the former cluster behind.
+        found.owner = Some(owner(3));
+        assert!(!takes_over(&mut tenancy, &found, start + LEASE));
     }
 }

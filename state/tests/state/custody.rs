@@ -1,5 +1,6 @@
 //! Rules O1 to O3: a cluster serves only its own store.
 
+use funk_state::backup::IfNotEmpty;
 use funk_state::store::SimulatedStore;
 use futures_util::future::join_all;
 
@@ -153,14 +154,20 @@ fn o2_a_database_serves_one_cluster_at_a_time() {
         second.use_store(Some(&store));
         second.restart().await;
         sleep(15_000).await;
-        second.rejects("k", "another cluster").await;
+        second.rejects("k", "another cluster is using").await;
+        assert!(second.client.use_store().await.is_err());
         assert_eq!(first.run("k", &[Add]).await.value, 2);
 
+        let file = first.back_up().await;
         first.stop_all().await;
-        second.settle().await;
+        sleep(30_000).await;
+        second.rejects("k", "belongs to another cluster").await;
+        let refusal = second.restore(&file, IfNotEmpty::Replace).await;
+        assert!(refusal.unwrap_err().to_string().contains("use-store"));
+        second.client.use_store().await.unwrap();
         assert_eq!(second.run("k", &[Add]).await.value, 3);
 
-        // A clean stop releases the lease. The first cluster's epochs are now below the fences.
+        // The first cluster remembers the database, but has lost it. Its epochs are now below the fences.
         join_all(
             second
                 .nodes
@@ -169,7 +176,72 @@ fn o2_a_database_serves_one_cluster_at_a_time() {
         )
         .await;
         first.restart().await;
+        first.rejects("k", "belongs to another cluster").await;
+        first.client.use_store().await.unwrap();
         assert_eq!(first.run("k", &[Add]).await.value, 4);
+    });
+}
+
+#[test]
+fn o2_a_new_cluster_follows_one_of_the_same_owner() {
+    simulate(async {
+        let store = SimulatedStore::default();
+        let start = async |world: &mut World, name: &'static str| {
+            let store = store.clone();
+            world.entities =
+                Box::new(move |_| Some(counters().store(store.clone()).store_owner(name)));
+            world.restart().await;
+            sleep(25_000).await;
+        };
+        // The name is added to a cluster that has the database already.
+        let mut first = with_one(Some(&store)).await;
+        start(&mut first, "production").await;
+        let mut second = first.beside();
+        start(&mut second, "production").await;
+        second.rejects("k", "another cluster is using").await;
+        second.stop_all().await;
+        first.stop_all().await;
+        for name in ["", "staging"] {
+            start(&mut second, name).await;
+            second.rejects("k", "belongs to another cluster").await;
+        }
+        start(&mut second, "production").await;
+        assert_eq!(second.run("k", &[Add]).await.value, 2);
+
+        // It is withdrawn in the same way.
+        start(&mut second, "").await;
+        second.stop_all().await;
+        start(&mut first, "production").await;
+        first.rejects("k", "belongs to another cluster").await;
+    });
+}
+
+#[test]
+fn o2_a_recovered_cluster_keeps_its_database_unless_the_original_runs() {
+    simulate(async {
+        let store = SimulatedStore::default();
+        let mut original = with_one(Some(&store)).await;
+        let recover = async |world: &mut World| {
+            funk::recover::force_new_cluster_on(world.disks[&1].clone()).unwrap();
+            world.describe = Box::new(|_, builder| builder.bootstrap_expect(0));
+            world.restart().await;
+        };
+        sleep(500).await;
+        original.stop_all().await;
+        let mut rehearsal = original.beside();
+        rehearsal.use_store(Some(&store));
+        rehearsal.disks.insert(1, original.disks[&1].copy());
+        original.start_all().await;
+        recover(&mut rehearsal).await;
+        sleep(15_000).await;
+        original.stop_all().await;
+        sleep(30_000).await;
+        rehearsal.rejects("k", "belongs to another cluster").await;
+
+        original.disks.retain(|n, _| *n == 1);
+        recover(&mut original).await;
+        original.settle().await;
+        assert_eq!(original.run("k", &[Add]).await.value, 2);
     });
 }
 

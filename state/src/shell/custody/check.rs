@@ -10,19 +10,22 @@ use funk::{Cluster, MemberState, NodeId, ShardId};
 
 use super::{CONDITION, Custody, Standing, TAG};
 use crate::engine::custody::{
-    ControlRecord, Decision, Found, Holder, StoreId, Tenancy, decode, encode,
+    ControlRecord, Decision, FOREIGN, Found, Holder, Mandate, Owner, StoreId, Tenancy, decode,
+    encode,
 };
 use crate::format::feed::control::{READER_PREFIX, SETTING_KEY};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
-use crate::store::control::{Control, KEY, SHARD, START, Swap};
+use crate::store::control::{Control, KEY, Row, SHARD, START, Swap};
 use crate::store::{Change, Fence, StoreError};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::Mark;
 
 pub(super) const ROLLED_BACK: &str = "the store has lost acknowledged changes: it has gone back in time, and is now served as it is; \
                                       unless you have restored it, use synchronous replication";
-const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; only if there is nothing to restore, run `funk state use-store`";
+const AWAITS_RESTORE: &str = "the store is empty, and this node waits for `funk state restore`; only if there is nothing to restore, run `funk state init`";
+/// The key of the [`Owner`]. Earlier releases ignore it.
+const OWNER_KEY: Bytes = Bytes::from_static(b"\xff\x06");
 /// How long a new owner tries to learn whether an obstacle still exists, before it takes its shards.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Checks around claims come more often than the lease needs.
@@ -75,6 +78,17 @@ fn lease(holder: &Holder, at_ms: Option<u64>) -> Change {
     )
 }
 
+fn owner_row(me: &Holder, name: Option<&str>) -> Row {
+    let owner = name.map(|name| Owner {
+        cluster: me.cluster,
+        name: name.to_owned(),
+    });
+    (
+        SHARD,
+        Change::new(OWNER_KEY, owner.as_ref().map(encode), None),
+    )
+}
+
 /// The other nodes that hold a lease, with the id of their database.
 fn peers(cluster: &Cluster) -> Vec<(NodeId, u64)> {
     let members = cluster.members().into_iter();
@@ -106,6 +120,7 @@ pub(super) async fn read(
     for (key, value) in inspection.rows {
         match key.strip_prefix(&KEY[..]) {
             _ if key == SETTING_KEY => feed = Some(decode(&value).ok_or_else(unreadable)?),
+            _ if key == OWNER_KEY => found.owner = decode(&value),
             _ if key.starts_with(READER_PREFIX) => found.has_readers = true,
             Some([]) => found.record = Some(decode(&value).ok_or_else(unreadable)?),
             holder => found
@@ -302,14 +317,24 @@ impl Custody {
             .map(|(node, _)| node)
             .collect();
         let (me, now) = (holder(cluster)?, cluster.environment().now());
-        match checker.tenancy.decide(&me, expected, &peers, &found, now) {
+        let owner = self.node.settings.store_owner.as_deref();
+        let mandate = Mandate::Settings(owner);
+        match checker
+            .tenancy
+            .decide(&me, mandate, expected, &peers, &found, now)
+        {
             Decision::Reject(reason) => return Ok(Some(Standing::Rejected(reason))),
             Decision::Use => {
                 let is_recent = checker
                     .renewed_at
                     .is_some_and(|at| now.since(at) < MIN_RENEWAL_INTERVAL);
                 if !(is_recent && checker.tenancy.has_lease()) {
-                    let Some(at_ms) = renew(control, &me, &found).await? else {
+                    // A node replaces another name only at its start, so nodes that disagree during a rollout do not take turns.
+                    let stored = found.owner_name();
+                    let is_due =
+                        stored != owner && (stored.is_none() || !checker.tenancy.has_lease());
+                    let row = is_due.then(|| owner_row(&me, owner));
+                    let Some(at_ms) = renew(control, &me, &found, row).await? else {
                         return Ok(None);
                     };
                     checker.tenancy.renewed(&record, at_ms);
@@ -369,6 +394,7 @@ impl Custody {
                 cluster.environment().next_seed(),
             );
             rows.push((SHARD, lease(&me, Some(found.now_ms))));
+            rows.push(owner_row(&me, self.node.settings.store_owner.as_deref()));
         }
         let follows_other = !rows.is_empty() && found.record.is_some();
         let is_applied = control
@@ -383,6 +409,21 @@ impl Custody {
         Ok(is_applied.then_some(record))
     }
 
+    /// Rule O2: only `use-store` is an order to take another cluster's database.
+    pub(super) fn check_not_foreign(
+        &self,
+        cluster: &Cluster,
+        record: &ControlRecord,
+    ) -> Result<(), Error> {
+        let is_foreign = self.gateway.needs_tenancy()
+            && record.takeovers > 0
+            && record.cluster != holder(cluster).map_err(for_operator)?.cluster;
+        match is_foreign {
+            true => Err(Error::invalid(FOREIGN)),
+            false => Ok(()),
+        }
+    }
+
     /// Rule O1: makes this node's store the cluster's, with the control record that `edit` leaves. It must have been opened.
     pub(super) async fn adopt(
         &self,
@@ -392,9 +433,14 @@ impl Custody {
         let (mut checker, mut record) = (self.checker.lock().await, ControlRecord::default());
         if let Some(control) = self.gateway.store.control() {
             let (found, now) = (read(control, &[]).await?, cluster.environment().now());
-            if let Decision::Reject(reason) =
-                Tenancy::default().decide(&holder(&cluster)?, None, &[], &found, now)
-            {
+            if let Decision::Reject(reason) = Tenancy::default().decide(
+                &holder(&cluster)?,
+                Mandate::Order,
+                None,
+                &[],
+                &found,
+                now,
+            ) {
                 return Err(failure(reason));
             }
             record = found.record.clone().unwrap_or_default();
@@ -467,7 +513,7 @@ impl Custody {
         }
     }
 
-    /// Rule O2: once all nodes have done this, another cluster need not wait.
+    /// Rule O2: once all nodes have done this, a successor need not wait.
     pub(super) async fn release_lease(&self, cluster: &Cluster) {
         let mut checker = self.checker.lock().await;
         checker.has_released = true;
@@ -502,12 +548,14 @@ async fn renew(
     control: &dyn Control,
     me: &Holder,
     found: &Found,
+    further: Option<Row>,
 ) -> Result<Option<u64>, StoreError> {
     let old = found.leases.get(me);
     let at_ms = found.now_ms.max(old.map_or(1, |old| old + 1));
     let rows = found
         .obsolete(me)
         .map(|holder| (SHARD, lease(holder, None)))
+        .chain(further)
         .collect();
     let swap = Swap {
         key: lease(me, None).key,

@@ -173,6 +173,11 @@ impl Custody {
         self.is_suspended.load(SeqCst)
     }
 
+    /// Whether the store may be read. An external one may lack its tables before the first check, or be another cluster's.
+    pub(super) fn may_read(&self) -> bool {
+        self.gateway.reads_locally() || self.standing.borrow().record().is_some()
+    }
+
     /// What the store adds to this cluster's epochs (rule O2).
     pub(super) fn epoch_offset(&self) -> u64 {
         self.standing

@@ -36,6 +36,7 @@ pub(crate) const LIMIT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) awaits_restore: bool,
+    pub(crate) store_owner: Option<String>,
     pub(crate) feed_bytes: Option<u64>,
     pub(crate) idle_timeout: Duration,
     pub(crate) memory_budget: Option<usize>,

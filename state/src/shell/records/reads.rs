@@ -62,10 +62,12 @@ impl Records {
         let node = &self.node;
         let begun = node.environment().now();
         loop {
-            let (reader, result) = oneshot::channel();
-            _ = self.shards.tasks.scans.send((scan.clone(), reader));
-            if let Ok(scanned) = result.await {
-                return Ok(scanned);
+            if self.custody.may_read() {
+                let (reader, result) = oneshot::channel();
+                _ = self.shards.tasks.scans.send((scan.clone(), reader));
+                if let Ok(scanned) = result.await {
+                    return Ok(scanned);
+                }
             }
             if self.custody.outage().is_some()
                 || node.environment().now().since(begun) >= OUTAGE_TIMEOUT

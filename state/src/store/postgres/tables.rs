@@ -25,9 +25,10 @@ const CREATE: &str = "
 const CREATE_VIEW: &str = concat!("SET LOCAL lock_timeout = '1s';", include_str!("view.sql"));
 
 /// The given schema, or else the first of the search path that has one of the tables, or else the first of the search path.
+/// The third column is the first of the search path, if that is another.
 const FIND: &str = "
     SELECT nspname::text, ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = n.oid AND relname = ANY(($2 || $3)::name[])),
-        $1 IS NULL AND nspname <> current_schema(), current_setting('fsync')::bool,
+        CASE WHEN $1 IS NULL THEN nullif(current_schema(), nspname)::text END, current_setting('fsync')::bool,
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'funk_state_of')
     FROM pg_namespace n WHERE nspname = $1 OR ($1 IS NULL AND nspname = ANY(current_schemas(false)))
     ORDER BY EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = ANY($2::name[])) DESC,
@@ -42,7 +43,7 @@ const RECORD_CLUSTER: &str = "
 
 fn vanished(what: &str) -> StoreError {
     StoreError::NotApplied(format!(
-        "PostgreSQL: {what} {VANISHED}. Or drop funk's other tables, and run `funk state restore`, or `funk state use-store` to start without state"
+        "PostgreSQL: {what} {VANISHED}. Or drop funk's other tables, and run `funk state restore FILE`, or `funk state use-store` to start without state"
     ))
 }
 
@@ -67,7 +68,14 @@ impl PostgresStore {
             });
         };
         let (schema, relations): (&str, Vec<&str>) = (column(&found, 0)?, column(&found, 1)?);
-        let (is_later_in_path, syncs): (bool, bool) = (column(&found, 2)?, column(&found, 3)?);
+        let (earlier, syncs): (Option<&str>, bool) = (column(&found, 2)?, column(&found, 3)?);
+        // Rule O2: they may be another cluster's, and new ones would hide them if they are this one's.
+        if let Some(first) = earlier {
+            return Err(StoreError::NotApplied(format!(
+                "PostgreSQL: the search path begins with the schema {first}, but funk's tables are in {schema}. Add schema={first} to the URL \
+                 to give this cluster its own tables, or schema={schema} if those are this cluster's"
+            )));
+        }
         if let Some(missing) = TABLES.iter().find(|table| !relations.contains(table)) {
             // They are created in one transaction, so each proves that all have existed.
             if was_open || TABLES.iter().any(|table| relations.contains(table)) {
@@ -80,12 +88,6 @@ impl PostgresStore {
             .await?;
         if self.opened_schema.set(schema.to_owned()).is_err() && !relations.is_empty() {
             return Ok(());
-        }
-        if is_later_in_path {
-            tracing::warn!(
-                schema,
-                "using tables that are not in the first schema of the search path; add schema=NAME to the URL to choose"
-            );
         }
         if !syncs {
             tracing::warn!(

@@ -1,8 +1,8 @@
 //! Where the tables are, what happens if they vanish, and the view.
 
-use funk_state::store::Store;
+use funk_state::store::{PostgresStore, Store};
 
-use super::{Session, get, open, put, started};
+use super::{Session, claim, get, open, put, started};
 use crate::postgres_server::PASSWORD;
 
 #[tokio::test]
@@ -15,7 +15,16 @@ async fn a_store_keeps_to_its_schema_and_does_not_replace_tables_that_vanish() {
         .run(r#"CREATE SCHEMA staging; CREATE SCHEMA "It's ""odd""""#)
         .await;
     let by_path = format!("{url}?options=-csearch_path%3Dstaging,public");
-    let existing = open(&by_path).await.unwrap();
+    let hidden = PostgresStore::new(&by_path).unwrap();
+    let error = hidden.open("test", 4).await.unwrap_err().to_string();
+    assert!(
+        error.contains("schema=staging") && error.contains("schema=public"),
+        "{error}"
+    );
+    assert!(get(&hidden, "k").await.is_err());
+    let created = "SELECT count(*) FROM pg_tables WHERE schemaname = 'staging'";
+    assert_eq!(admin.run(created).await, "0");
+    let existing = open(&format!("{by_path}&schema=public")).await.unwrap();
     for schema in ["staging", "It's%20%22odd%22"] {
         let store = open(&format!("{by_path}&schema={schema}")).await.unwrap();
         assert_eq!(get(&store, "k").await, Ok(None));
@@ -75,6 +84,19 @@ async fn a_store_keeps_to_its_schema_and_does_not_replace_tables_that_vanish() {
         .await;
     assert_eq!(production.open("test", 4).await, Ok(()));
     assert_eq!(get(&production, "k").await, Ok(Some("production".into())));
+}
+
+#[tokio::test]
+async fn errors_do_not_quote_rows() {
+    let Some(postgres) = started() else { return };
+    let store = open(&postgres.url()).await.unwrap();
+    let constraint = "ALTER TABLE funk_fence ADD CONSTRAINT frozen CHECK (false)";
+    Session::new(&postgres.url()).await.run(constraint).await;
+    let error = claim(&store, 987_654).await.unwrap_err().to_string();
+    assert!(
+        error.contains("frozen") && !error.contains("987654"),
+        "{error}"
+    );
 }
 
 fn record(version: u32, data: &[u8]) -> Vec<u8> {

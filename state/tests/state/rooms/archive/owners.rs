@@ -13,7 +13,7 @@ impl World {
 
     fn keep_entities_in(&mut self, store: Option<SimulatedStore>) {
         self.entities = Box::new(move |_| {
-            let entities = rooms().feed(16 << 20);
+            let entities = rooms().feed(16 << 20).store_owner("rooms");
             Some(match store.clone() {
                 Some(store) => entities.store(store),
                 None => entities,

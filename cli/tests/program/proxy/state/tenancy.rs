@@ -1,0 +1,56 @@
+//! Whose tables a cluster uses in a real PostgreSQL (rule O2), and its first start there.
+
+use super::operations::Site;
+
+#[test]
+fn o2_staging_gets_the_tables_of_production_only_on_request() {
+    let Some(site) = Site::new("second-cluster") else {
+        return;
+    };
+    let url = site.postgres.url();
+    let owned = format!("{url} --state-owner production");
+    site.sql("CREATE SCHEMA staging");
+    let production = site.proxy("production", &owned);
+    assert_eq!(production.add("a"), "1");
+    let by_path = format!("{url}?options=-csearch_path%3Dstaging,public");
+    site.proxy("by-path", &by_path)
+        .rejects("Add schema=staging");
+    let staging = site.proxy("staging", &url);
+    staging.rejects("another cluster is using this database");
+    assert_eq!(production.add("b"), "2");
+    production.stop();
+    staging.rejects("funk state use-store");
+
+    // Another name is another data directory, and so a new cluster.
+    let successor = site.proxy("successor", &owned);
+    assert_eq!(successor.add("c"), "3");
+    successor.stop();
+    assert_eq!(
+        site.sql(r"SELECT count(*) FROM funk_state WHERE shard = 1048576 AND substr(key, 1, 2) = '\xff01'"),
+        "0",
+        "leases are left"
+    );
+    site.state(&staging, &["use-store"]).succeeds();
+    assert_eq!(staging.add("d"), "4");
+}
+
+#[test]
+fn a_first_start_raises_no_alarm() {
+    let Some(site) = Site::new("first-start") else {
+        return;
+    };
+    site.sql("CREATE SCHEMA one; CREATE SCHEMA three");
+    let url = site.postgres.url();
+    let alone = site.proxy("alone", &format!("{url}?schema=one"));
+    let flags = format!("{url}?options=-csearch_path%3Dthree --bootstrap-expect 3");
+    let first = site.proxy("n1", &flags);
+    let joining = format!("{flags} --join {}", first.0.addr);
+    let others = ["n2", "n3"].map(|name| site.proxy(name, &joining));
+    for proxy in [&alone, &first].into_iter().chain(&others) {
+        assert_eq!(proxy.add("a"), "1");
+        let log = proxy.0.log();
+        for alarm in ["PostgreSQL: ", "entities are not served"] {
+            assert!(!log.contains(alarm), "{log}");
+        }
+    }
+}
