@@ -7,7 +7,6 @@ use crate::arguments;
 use crate::fleet::Fleet;
 use crate::load::{Load, Shape, read_all};
 use crate::process::{Process, funk, released_funk};
-use crate::settings::number;
 use crate::test_dir::TestDir;
 
 /// With three, the two nodes that remain during a restart are both needed for a quorum, whatever their releases.
@@ -18,8 +17,7 @@ const ANSWERS: usize = 50;
 /// The newest protocol version of the last release.
 ///
 /// Only a release with a lower version than this build shows the cluster's change of version, and that it then refuses the old program.
-/// `FUNK_RELEASED_VERSION` names the version of such a release in `FUNK_RELEASED_PROGRAM`: 6 for 0.1.2.
-const RELEASED_VERSION: u8 = 7;
+const RELEASED_VERSION: u8 = 8;
 
 /// A build of `funk`.
 #[derive(Clone, Copy)]
@@ -109,7 +107,7 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
     let released = released_funk();
     let old = Release {
         program: &released,
-        version: number("FUNK_RELEASED_VERSION", RELEASED_VERSION),
+        version: RELEASED_VERSION,
     };
     let new = Release {
         program: funk(),

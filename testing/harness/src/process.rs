@@ -41,7 +41,6 @@ pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
         .env_remove("FUNK_LOG")
         .env_remove("FUNK_FIRST_SEED")
         .env_remove("FUNK_RELEASED_PROGRAM")
-        .env_remove("FUNK_RELEASED_VERSION")
 }
 
 /// A process that is killed when it is dropped, for a test that handles the output itself.

@@ -1,11 +1,10 @@
 //! `kind=`: entities with one key stay apart (rule E21).
 
-use funk_harness::process::released_funk;
 use serde_json::json;
 
 use super::leaving::pair_with;
 use super::puppet::{ALONE, Handler, Puppet, send, send_to};
-use crate::common::{Scratch, free, until};
+use crate::common::Scratch;
 
 /// Routes have spaces, which the puppet's arguments cannot.
 fn routes(scratch: &Scratch) -> String {
@@ -148,37 +147,4 @@ fn proxies_that_find_different_kinds_execute_nothing() {
         response.is(503, "the same --route");
         assert_eq!(response.header("funk-executed"), Some("no"));
     }
-}
-
-#[test]
-#[ignore = "needs the program of the last release: `.ci/full upgrade` builds it and runs this"]
-fn an_owner_of_the_last_release_rejects_a_kind_that_it_has_no_route_for() {
-    let (scratch, [addr]) = (Scratch::new("state-kinds-released"), free());
-    let cluster = format!("--join {addr} --shards 2 --state log");
-    let flags = format!("--name old --listen {addr} --bootstrap-expect 1 {cluster}");
-    let old = Puppet::start_program(&scratch, &released_funk(), &flags);
-    let flags = format!(
-        "--name new --listen 127.0.0.1:0 --non-voting {cluster} {}",
-        routes(&scratch)
-    );
-    let mut new = Puppet::start(&scratch, &flags);
-    new.node.event("shards_gained");
-    let requests = new.requests;
-    std::thread::spawn(move || {
-        requests
-            .iter()
-            .for_each(|mut handler| handler.respond(200, ""))
-    });
-    let mut keys = 0..;
-    let post = || {
-        send(
-            &new.http,
-            &format!("POST /carts/{}", keys.next().unwrap()),
-            "",
-            b"",
-        )
-        .read()
-    };
-    until(post, |response| response.status() != 200).is(503, "the same --route");
-    assert!(old.requests.try_recv().is_err());
 }

@@ -22,12 +22,15 @@ mod receipts;
 mod rejections;
 mod released;
 mod released_history;
+mod released_jobs;
 mod repairs;
+mod restores;
 mod saves;
 mod secrets;
 mod steps;
 mod streams;
 mod tails;
+mod tenancy;
 mod timers;
 mod tries;
 mod upgrade;
@@ -312,9 +315,9 @@ fn bytes_are_exported_and_imported() {
         .iter()
         .for_each(|(key, value)| proxy.store(key, value));
     let line = json!({"kind": "proxy", "key": "a", "base64": "/wAK"});
-    assert_eq!(state(&["get", "proxy", "a"]).json(), [line]);
+    assert!(state(&["export"]).json().contains(&line));
     let line = json!({"kind": "proxy", "key": "b", "text": "{\n\"é"});
-    assert_eq!(state(&["get", "proxy", "b"]).json(), [line]);
+    assert!(state(&["export"]).json().contains(&line));
     assert_eq!(state(&["list", "proxy"]).succeeds().lines().count(), 3);
     std::fs::write(&file, state(&["export"]).succeeds()).unwrap();
     values

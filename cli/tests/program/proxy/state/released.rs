@@ -81,9 +81,19 @@ impl<'a> Opened<'a> {
         opened
     }
 
-    /// The same with the log store, and with `file` as the command's last argument.
-    fn loaded(scratch: &'a Scratch, command: &[&str], file: &str) -> Self {
-        Self::loaded_into(scratch, "log", &[command, &[&scratch.join(file)]].concat())
+    /// The same for the release's backup. The new cluster replaces the one that has made it, so its jobs run.
+    pub(super) fn restored(scratch: &'a Scratch, store: &str) -> Self {
+        let file = scratch.join("state.backup");
+        Self::loaded_into(
+            scratch,
+            store,
+            &["restore", "--replace", "--take-over", &file],
+        )
+    }
+
+    /// The same for the release's export, with the log store.
+    fn imported(scratch: &'a Scratch) -> Self {
+        Self::loaded_into(scratch, "log", &["import", &scratch.join("export.jsonl")])
     }
 
     pub(super) fn lines(&self) -> Vec<Value> {
@@ -101,14 +111,19 @@ impl<'a> Opened<'a> {
         (lines, read("expected.json").parse().unwrap())
     }
 
-    /// The lines that `funk state` prints. Retries, because an index may still be built.
-    pub(super) fn state(&self, arguments: &[&str]) -> Vec<Value> {
-        let arguments = [&["state"], arguments, &["--json", "--connect", &self.addr]].concat();
+    /// Runs `funk state` until it succeeds, because a shard may still move, or an index be built. Returns its output.
+    pub(super) fn order(&self, arguments: &[&str]) -> String {
+        let arguments = [&["state"], arguments, &["--connect", &self.addr]].concat();
         until(
             || self.scratch.funk(&arguments),
             |ran| ran.status == Some(0),
         )
-        .json()
+        .out
+    }
+
+    /// The same with `--json`.
+    pub(super) fn state(&self, arguments: &[&str]) -> Vec<Value> {
+        parse_lines(&self.order(&[arguments, &["--json"]].concat()))
     }
 
     fn check_steps(self) {
@@ -136,7 +151,8 @@ impl<'a> Opened<'a> {
         let _client = send(&self.http, "POST /orders/7", "", b"");
         loop {
             let mut handler = self.requests.recv_timeout(HANG).unwrap();
-            assert_eq!(handler.request.header("funk-key"), Some("7"));
+            let key = handler.request.header("funk-key");
+            assert_eq!(key, Some("7"), "{:?}", handler.request);
             let Some(job) = handler.request.header("funk-job") else {
                 respond_with(&mut handler, 200, &format!("funk-changes: {signal}"));
                 continue;
@@ -242,7 +258,7 @@ fn rows(lines: &[Value]) -> Value {
     found
 }
 
-fn unpacked(archive: &str, name: &str) -> Scratch {
+pub(super) fn unpacked(archive: &str, name: &str) -> Scratch {
     let scratch = Scratch::new(name);
     unpack(archive, scratch.path());
     scratch
@@ -265,13 +281,13 @@ fn the_collections_of_0335000a_open_from_each_store() {
 #[test]
 fn the_backup_of_0335000a_is_restored() {
     let scratch = &unpacked(COLLECTIONS_OF_0335000A, "backup-0335000a");
-    Opened::loaded(scratch, &["restore", "--replace"], "state.backup").check_collections();
+    Opened::restored(scratch, "log").check_collections();
 }
 
 #[test]
 fn the_export_of_0335000a_is_imported() {
     let scratch = &unpacked(COLLECTIONS_OF_0335000A, "export-0335000a");
-    Opened::loaded(scratch, &["import"], "export.jsonl").check_collections();
+    Opened::imported(scratch).check_collections();
 }
 
 #[test]
@@ -292,11 +308,11 @@ fn the_steps_of_41845201_open_from_each_store() {
 #[test]
 fn the_backup_of_41845201_is_restored() {
     let scratch = &unpacked(STEPS_OF_41845201, "backup-41845201");
-    Opened::loaded(scratch, &["restore", "--replace"], "state.backup").check_steps();
+    Opened::restored(scratch, "log").check_steps();
 }
 
 #[test]
 fn the_export_of_41845201_is_imported() {
     let scratch = &unpacked(STEPS_OF_41845201, "export-41845201");
-    Opened::loaded(scratch, &["import"], "export.jsonl").check_steps();
+    Opened::imported(scratch).check_steps();
 }

@@ -52,8 +52,7 @@ impl Release {
     }
 
     fn restore_backup(&self, store: &str) {
-        let command = ["restore", "--replace", &self.scratch.join("state.backup")];
-        let opened = Opened::loaded_into(&self.scratch, store, &command);
+        let opened = Opened::restored(&self.scratch, store);
         self.check_values(&opened.lines(), 1);
         check_jobs_and_messages(&opened);
     }
@@ -64,6 +63,8 @@ impl Release {
         let command = ["restore", "--replace", "--archive", &url, "--at", &time_ms];
         let opened = Opened::loaded_into(&self.scratch, store, &command);
         self.check_values(&opened.lines(), 0);
+        // The archive is another cluster's, so the restore has ended suspended.
+        opened.order(&["resume"]);
         check_jobs_and_messages(&opened);
     }
 

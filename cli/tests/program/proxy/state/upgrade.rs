@@ -1,4 +1,4 @@
-//! State that the last release has stored, and a rolling upgrade from that release.
+//! State that release f53d3f0 has stored, and a rolling upgrade from the last release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
