@@ -1,6 +1,8 @@
 //! Whose tables a cluster uses in a real PostgreSQL (rule O2), and its first start there.
 
-use super::operations::Site;
+use funk_harness::fleet::Fleet;
+
+use super::operations::{Proxy, Site};
 
 #[test]
 fn o2_staging_gets_the_tables_of_production_only_on_request() {
@@ -42,11 +44,14 @@ fn a_first_start_raises_no_alarm() {
     site.sql("CREATE SCHEMA one; CREATE SCHEMA three");
     let url = site.postgres.url();
     let alone = site.proxy("alone", &format!("{url}?schema=one"));
-    let flags = format!("{url}?options=-csearch_path%3Dthree --bootstrap-expect 3");
-    let first = site.proxy("n1", &flags);
-    let joining = format!("{flags} --join {}", first.0.addr);
-    let others = ["n2", "n3"].map(|name| site.proxy(name, &joining));
-    for proxy in [&alone, &first].into_iter().chain(&others) {
+    let fleet = Fleet::new(&site.scratch, 3, None).founders(3).durable(64);
+    let together = [0, 1, 2].map(|at| {
+        let flags = fleet.flags(at);
+        let flags = format!("{flags} --state {url}?options=-csearch_path%3Dthree");
+        let (node, http) = site.program.proxy(&site.scratch, &[], &flags);
+        Proxy(node, http)
+    });
+    for proxy in together.iter().chain([&alone]) {
         assert_eq!(proxy.add("a"), "1");
         let log = proxy.0.log();
         for alarm in ["PostgreSQL: ", "entities are not served"] {
