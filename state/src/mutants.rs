@@ -75,6 +75,10 @@ funk::declare_mutants! {
     CopyOfStoreAccepted = "copy-of-store-accepted",
     /// A cluster takes a store over while another holds a lease in it (rule O2).
     StoreLeaseIgnored = "store-lease-ignored",
+    /// Any cluster takes a database over once its leases have ended (rule O2).
+    TakeoverWithoutOrder = "takeover-without-order",
+    /// A recovered copy takes the database of an original that it has seen running (rule O2).
+    RecoveredCopyTakesOver = "recovered-copy-takes-over",
     /// A cluster takes a store over without rising above its fences (rule O2).
     TakeoverKeepsEpochs = "takeover-keeps-epochs",
     /// Nodes keep their caches when the store has gone back (rule O3).
@@ -95,6 +99,8 @@ funk::declare_mutants! {
     ImportKeepsJobs = "import-keeps-jobs",
     /// An import with messages does not wait for other imports (rule O8).
     ImportsOverlap = "imports-overlap",
+    /// The owner imports a line although its entity has another revision (rule O8a).
+    ImportIgnoresRevision = "import-ignores-revision",
     /// A batch whose commit has failed is not sent again (rule E5a).
     DoubtNotSettled = "doubt-not-settled",
     /// A batch counts as applied because its second copy is rejected (rule E5a).
@@ -105,6 +111,8 @@ funk::declare_mutants! {
     ExpiryInterruptsProgram = "expiry-interrupts-program",
     /// An event stream continues after its entity was deleted (rule E24).
     GrantOutlivesEntity = "grant-outlives-entity",
+    /// A stream or a tail lasts for ever unless the program limits it (rule E24a).
+    ReaderNeverRechecked = "reader-never-rechecked",
     /// A restore keeps the ids of logs (rule E25).
     RestoreKeepsPositions = "restore-keeps-positions",
     /// Entities follow the node's own wall clock, whatever the others show (rule E20).
@@ -277,6 +285,12 @@ funk::declare_mutants! {
     SelectionIgnoresRows = "selection-ignores-rows",
     /// A restore that should end in a suspension opens the store (rule A7).
     RestoreIgnoresSuspension = "restore-ignores-suspension",
+    /// A backup replaces that of another cluster (rule A11).
+    BackupReplacesAny = "backup-replaces-any",
+    /// A restore of another cluster's data ends running (rule A12).
+    CopyRuns = "copy-runs",
+    /// A restore with the same arguments runs again if they now name other data (rule A13).
+    RepeatKnownOnlyByData = "repeat-known-only-by-data",
     /// A copy of the entities that was made during a checkpoint is trusted (rule D6).
     TornCopyTrusted = "torn-copy-trusted",
     /// A checkpoint is synchronised only at its end (rule D8).

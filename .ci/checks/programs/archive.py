@@ -240,7 +240,7 @@ class Drill:
         shutil.rmtree(folder / lost)
         for reason, done in [
             (f"{lost} is missing", cluster.attempt("state", "archive", self.url, "--verify")),
-            (f"{lost} is missing", cluster.attempt("state", "restore", "--archive", self.url, "--replace")),
+            (f"{lost} is missing", cluster.attempt("state", "restore", "--archive", self.url, "--output", str(cluster.folder / "backup"))),
             ("NoSuchBucket", cluster.attempt("state", "archive", "s3://absent/shop")),
             ("AWS_SECRET_ACCESS_KEY", cluster.attempt("state", "archive", self.url, env={"AWS_SECRET_ACCESS_KEY": "wrong"})),
             ("refused", cluster.attempt("state", "archive", self.url, env={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{cluster.port()}"})),

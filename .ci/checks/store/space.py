@@ -108,7 +108,7 @@ def restore(settings: Settings) -> None:
             with occupied(node.disk, RESERVE_MIB + int(room * mib)):
                 # A node measures its disk every second, and does not show when it has.
                 time.sleep(2)
-                done = cluster.attempt("state", "restore", backup, "--replace")
+                done = cluster.attempt("state", "restore", backup, "--replace", "--take-over")
             print(f"with room for {room} backups on {node.name}: {(done.stdout + done.stderr).strip()}")
             if done.returncode == 0:
                 break

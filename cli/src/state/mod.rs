@@ -23,6 +23,7 @@ mod usage;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use funk_state::internal::lineage;
 use funk_state::{EntityClient, Exported};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -53,7 +54,8 @@ Examples:
   funk state compact                       shrinks the files of each node, and erases deleted data
   funk state backup shop.backup            one point in time of all entities
   funk state backup shop.backup --verify   checks that file, without a cluster
-  funk state restore shop.backup           loads it into an empty cluster
+  funk state restore shop.backup           loads it into an empty cluster; a copy stays suspended
+  funk state restore shop.backup --take-over
   funk state archive s3://b/shop           copies every change there, until it is stopped
   funk state history cart ann --archive s3://b/shop
   funk state restore --archive s3://b/shop --at '10 minutes ago' --only cart ann
@@ -62,10 +64,11 @@ Examples:
 
 The nodes must run a program that uses funk-state, or `funk proxy --state`, whose kind is `proxy` unless a route has kind=KIND. An
 export is for inspection and repair, and is no backup. An import or a restore that has failed can be repeated.
+A restore that is complete changes nothing if it is run again.
 
 With --tls, these commands need an operator's certificate: `funk ca issue DIR NAME --operator`, and --client NAME.
 
-Exit status: 0 done; 1 no such entity or kind, some entity is unreadable, or a request failed; 2 invalid arguments.";
+Exit status: 0 done; 1 a name matches nothing, some entity is unreadable, or a request failed; 2 invalid arguments.";
 
 #[derive(Args, Debug)]
 pub(crate) struct StateArgs {
@@ -77,7 +80,7 @@ pub(crate) struct StateArgs {
 enum Command {
     /// Serve a web page on this machine that shows problems, jobs and entities, until it is stopped
     Console(console::ConsoleArgs),
-    /// Print one entity as a line of JSON
+    /// Print one entity as a line of JSON, with a revision: an import refuses the line if the entity has changed since
     Get {
         /// Name of its kind
         kind: String,
@@ -143,17 +146,8 @@ enum Command {
     },
     /// Check an export, then replace its keys: their entities and their waiting messages
     Import {
-        /// The export, or - for standard input
-        file: PathBuf,
-        /// Let a line with neither state nor timers, as `list --json` prints it, delete its entity
-        #[arg(long)]
-        allow_delete: bool,
-        /// Accept times that look like seconds, microseconds or nanoseconds, and take them as milliseconds
-        #[arg(long)]
-        allow_any_time: bool,
-        /// Print the summary as JSON
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        arguments: import::ImportArgs,
         #[command(flatten)]
         connection: Connection,
     },
@@ -317,6 +311,9 @@ enum Command {
         /// Only check the existing file; needs no cluster
         #[arg(long)]
         verify: bool,
+        /// Confirm that the file is overwritten although it is no earlier backup of this cluster, or the cluster is empty
+        #[arg(long, conflicts_with = "verify")]
+        replace: bool,
         /// Print the summary as JSON
         #[arg(long)]
         json: bool,
@@ -333,6 +330,8 @@ enum Command {
     Suspend(Connection),
     /// End a suspension
     Resume(Connection),
+    /// Open a new cluster whose nodes await a restore, when there is nothing to restore; changes no other cluster
+    Init(Connection),
     /// Serve the store that the nodes were started with, as it is, instead of the one that the cluster remembers
     UseStore(Connection),
 }
@@ -373,6 +372,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::Backup { connection, .. }
     | Command::Suspend(connection)
     | Command::Resume(connection)
+    | Command::Init(connection)
     | Command::UseStore(connection)
     | Command::List { connection, .. }
     | Command::Find { connection, .. }
@@ -433,17 +433,7 @@ async fn execute(
         }
         Command::Export { kind, .. } => entities::export(all, kind.as_deref()).await,
         Command::List { kind, json, .. } => entities::list(all, kind.as_deref(), *json).await,
-        Command::Import {
-            file,
-            allow_delete,
-            allow_any_time,
-            json,
-            ..
-        } => {
-            let mut options = funk_state::import::Options::default();
-            (options.allow_delete, options.allow_any_time) = (*allow_delete, *allow_any_time);
-            import::run(entities, file, options, *json).await
-        }
+        Command::Import { arguments, .. } => arguments.run(all).await,
         Command::Timers { json, .. } => {
             all.print(None, *json, |entities, shard, _| {
                 items(entities.failing_timers(shard))
@@ -456,10 +446,7 @@ async fn execute(
             filter,
             json,
             ..
-        } => {
-            all.print_one(kind, *json, filter.select_of(entities, kind, key))
-                .await
-        }
+        } => filter.print_of(all, kind, key, *json).await,
         Command::Jobs { filter, json, .. } => filter.print(all, *json).await,
         Command::Messages {
             rejected: true,
@@ -587,7 +574,12 @@ async fn execute(
             json,
             ..
         } => compact::run(entities, forget, *trim_feed, *json).await,
-        Command::Backup { file, json, .. } => backup::write(entities, file, *json).await,
+        Command::Backup {
+            file,
+            replace,
+            json,
+            ..
+        } => backup::write(entities, file, *replace, *json).await,
         Command::Console(_) | Command::Restore(_) | Command::Archive(_) | Command::History(_) => {
             unreachable!("these connect by themselves")
         }
@@ -596,6 +588,10 @@ async fn execute(
             "all changes are suspended until `funk state resume` or a restore",
         ),
         Command::Resume(_) => done(entities.resume().await, "changes are accepted"),
+        Command::Init(_) => match lineage::init(entities).await.map_err(Failure::error)? {
+            true => crate::write_out(["the cluster now serves its empty store"]),
+            false => crate::write_out(["the cluster's store is open already. Nothing has changed"]),
+        },
         Command::UseStore(_) => done(
             entities.use_store().await,
             "the cluster now uses the store that its nodes were started with",

@@ -209,7 +209,7 @@ pub fn reencode_backup(content: &[u8]) -> Option<Vec<u8>> {
     ))
     .ok()?;
     let mut plain = flate2::write::GzDecoder::new(Vec::new());
-    let mut writer = Writer::new(&mut plain, &reader.origin).ok()?;
+    let mut writer = Writer::new(&mut plain, &reader.origin, None).ok()?;
     while let Some(row) = reader.read().ok()? {
         writer.write(&row).ok()?;
     }

@@ -6,6 +6,7 @@
 pub mod blob;
 pub mod feed;
 pub mod fuzzing;
+pub mod lineage;
 #[cfg(feature = "http")]
 pub mod rerun;
 pub mod time;

@@ -127,7 +127,7 @@ impl EntityClient {
         self.await_owners(mark).await.map(|()| mark)
     }
 
-    pub(super) async fn await_owners(&self, mark: Mark) -> Result<(), Error> {
+    pub(crate) async fn await_owners(&self, mark: Mark) -> Result<(), Error> {
         let shards = stream::iter(
             0..if mutated(Mutant::OwnersNotAwaited) {
                 0

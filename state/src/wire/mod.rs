@@ -7,7 +7,9 @@ pub(crate) mod causes;
 pub(crate) mod feed;
 pub(crate) mod index;
 pub(crate) mod limits;
+pub(crate) mod lineage;
 pub(crate) mod message;
+pub(crate) mod repair;
 
 use std::collections::BTreeSet;
 
@@ -167,7 +169,7 @@ pub(crate) enum Operation {
         id: u64,
     },
     UseStore,
-    /// Responds with an id and the [`Origin`].
+    /// Responds with an id and the [`Origin`]. A [`lineage::Source`] follows, where earlier releases ignore it.
     BeginBackup,
     /// Responds with rows.
     ReadBackup {
@@ -216,6 +218,33 @@ pub(crate) enum Operation {
     FinishSuspended(Option<u64>),
     /// Takes a former member off the list of `ListReplicas`, and responds with whether it was there. Since 0.1.4.
     ForgetReplica(funk::NodeId),
+    /// Responds with the [`lineage::Lineage`]. With `prepares` it creates the tables of a new database. Since 0.2.0, like the following.
+    Lineage {
+        prepares: bool,
+    },
+    /// Like `BeginRestore`, unless the store's newest restore has another id than `last`.
+    BeginAfter {
+        last: Option<u64>,
+        origin: Origin,
+        replaces: bool,
+    },
+    /// Like `FinishRestore` for the generation `restore.id`. The store records the restore in the same step.
+    FinishRecorded {
+        restore: lineage::Restore,
+        suspends: bool,
+    },
+    /// Records a restore of some entities, and responds with nothing.
+    Record(lineage::Restore),
+    /// Opens an empty store that awaits a restore. Responds with a mark, or with `None` if the store is open.
+    Init,
+}
+
+/// The condition on which a restore begins.
+#[derive(Clone, Copy)]
+pub(crate) enum Begin {
+    Always,
+    /// The store's newest restore still has this id (rule A13).
+    After(Option<u64>),
 }
 
 pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";
@@ -289,6 +318,10 @@ pub(crate) enum Inspect {
         failed_ms: u64,
         resumes: bool,
     },
+    /// Responds with the entity's [`Revision`](repair::Revision), which covers the rows of its maps if the flag is set. Since 0.2.0, like the following.
+    Revision(String, bool),
+    /// Responds with whether the entity still had the revision, and so was repaired.
+    Repair(String, repair::Repair),
 }
 
 #[derive(Default, Serialize, Deserialize)]

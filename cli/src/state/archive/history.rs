@@ -75,10 +75,16 @@ fn describe(version: &Version) -> String {
 
 impl HistoryArgs {
     pub(in crate::state) async fn run(&self) -> Result<u8, Failure> {
-        let (archive, Self { kind, key, .. }) = (location::open(&self.archive)?, self);
-        if let Some(at) = self.at {
-            return self.print_at(&archive, at).await;
-        }
+        let archive = location::open(&self.archive)?;
+        let result = match self.at {
+            Some(at) => self.print_at(&archive, at).await,
+            None => self.print_states(&archive).await,
+        };
+        result.map_err(|failure| location::name_in(failure, &self.archive))
+    }
+
+    async fn print_states(&self, archive: &Archive) -> Result<u8, Failure> {
+        let Self { kind, key, .. } = self;
         let times_ms = self.since.unwrap_or(0)..=self.until.0.unwrap_or(u64::MAX);
         if times_ms.is_empty() {
             return Err(Failure::bad_arguments("--since is later than --until"));

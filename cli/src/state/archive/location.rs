@@ -23,6 +23,13 @@ pub(super) fn open(url: &str) -> Result<Archive, Failure> {
     Ok(archive.on_wait(|text| errln!("funk state: {text}")))
 }
 
+/// The library does not know the URL, so the commands in its errors have a placeholder.
+pub(super) fn name_in(mut failure: Failure, url: &str) -> Failure {
+    let named = format!("archive {} --", crate::hints::quote(url));
+    failure.message = failure.message.replace("archive URL --", &named);
+    failure
+}
+
 impl Location {
     fn parse(url: &str) -> Result<Self, String> {
         let (scheme, rest) = url.split_once("://").unwrap_or_default();

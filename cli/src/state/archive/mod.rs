@@ -1,9 +1,11 @@
 //! `funk state archive`, and the commands that read an archive.
 
 pub(super) mod history;
+mod keys;
 mod location;
 mod owner;
 mod put_back;
+mod repeats;
 pub(super) mod restore;
 #[cfg(feature = "s3")]
 mod s3;
@@ -49,7 +51,7 @@ pub(super) struct ArchiveArgs {
     /// Only read all objects, and name those that are missing or corrupt; needs no cluster
     #[arg(long, conflicts_with_all = ["keep", "base_every"])]
     verify: bool,
-    /// Only pass the archive from another cluster to this one, as that is now. `funk state restore --take-over` restores it first
+    /// Only pass the archive from another cluster to this one, as that is now. A restore with --take-over loads the archive first
     #[arg(long, conflicts_with_all = ["list", "verify", "keep", "base_every"])]
     take_over: bool,
     /// Print lines of JSON
@@ -62,16 +64,21 @@ pub(super) struct ArchiveArgs {
 impl ArchiveArgs {
     pub(super) async fn run(&self) -> Result<u8, Failure> {
         let archive = location::open(&self.archive)?;
+        let result = self.run_on(&archive).await;
+        result.map_err(|failure| location::name_in(failure, &self.archive))
+    }
+
+    async fn run_on(&self, archive: &Archive) -> Result<u8, Failure> {
         if self.verify {
-            return verify(&archive, self.json).await;
+            return verify(archive, self.json).await;
         }
         if self.list {
-            return list(&archive, self.json).await;
+            return list(archive, self.json).await;
         }
         if self.take_over {
             let take_over = async |entities: &EntityClient, _| {
-                owner::check_abandoned(&archive, entities).await?;
-                owner::take_over(&archive, entities).await?;
+                owner::check_abandoned(archive, entities).await?;
+                owner::take_over(archive, entities).await?;
                 crate::write_out(
                     self.json
                         .then(|| output::json(&serde_json::json!({"event": "taken_over"}))),
@@ -79,7 +86,7 @@ impl ArchiveArgs {
             };
             return self.connection.run(take_over).await;
         }
-        let follow = async |entities: &EntityClient, _| self.follow(&archive, entities).await;
+        let follow = async |entities: &EntityClient, _| self.follow(archive, entities).await;
         self.connection.run(follow).await
     }
 

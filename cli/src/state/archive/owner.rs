@@ -40,11 +40,12 @@ pub(super) async fn take_over(archive: &Archive, entities: &EntityClient) -> Res
     Ok(())
 }
 
-pub(super) async fn mention_other_owner(archive: &Archive, entities: &EntityClient) {
+pub(super) async fn mention_other_owner(archive: &Archive, url: &str, entities: &EntityClient) {
     let belongs = tokio::time::timeout(NOTE_TIMEOUT, archive.belongs_to(entities));
     if let Ok(Ok(false)) = belongs.await {
         errln!(
-            "this archive belongs to another cluster, so the archivers of this one need their own URL. If it replaces a lost cluster, run `funk state archive URL --take-over`"
+            "this archive belongs to another cluster, so the archivers of this one need their own URL. If it replaces a lost cluster, run `funk state archive {} --take-over`",
+            crate::hints::quote(url)
         );
     }
 }

@@ -1,78 +1,22 @@
 //! `funk state restore --only` and `--dry-run`: compares entities with the archive, and imports those that differ.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::path::Path;
+use std::io::{self, BufWriter, Write};
 
-use bytes::Bytes;
 use funk_state::archive::{Archive, Effect, Moment, Selection, format_time};
-use funk_state::limits::MAX_KEY_BYTES;
 use funk_state::{EntityClient, Exported, import};
 use serde::Serialize;
 use serde_json::json;
 
-use super::restore::unchanged;
-use super::undo::{self, Undo};
+use super::restore::{RestoreArgs, unchanged};
+use super::undo::{self, Recipe, Undo};
 use super::{show_count, show_progress};
 use crate::failure::Failure;
+use crate::hints::quote;
 use crate::output::{self, errln};
-use crate::state::backup;
 use crate::state::temporary::Temporary;
 
 const NEW_ENTITIES: &str =
     "confirm that they are deleted with --replace, or keep them with --keep-new";
-
-/// Spreadsheets begin a file with it.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
-/// One key on each line. Empty lines are skipped.
-fn read_keys(mut input: impl BufRead) -> io::Result<BTreeSet<Bytes>> {
-    let mut keys = BTreeSet::new();
-    for number in 1_u64.. {
-        let mut line = Vec::new();
-        let mut limited = input
-            .by_ref()
-            .take((BYTE_ORDER_MARK.len() + MAX_KEY_BYTES + 2) as u64);
-        if limited.read_until(b'\n', &mut line)? == 0 {
-            break;
-        }
-        if number == 1 && line.starts_with(BYTE_ORDER_MARK) {
-            line.drain(..BYTE_ORDER_MARK.len());
-        }
-        line.pop_if(|byte| *byte == b'\n');
-        line.pop_if(|byte| *byte == b'\r');
-        if line.len() > MAX_KEY_BYTES {
-            let text = format!("line {number} is longer than any key");
-            return Err(io::Error::other(text));
-        }
-        keys.extend((!line.is_empty()).then(|| Bytes::from(line)));
-    }
-    match keys.is_empty() {
-        true => Err(io::Error::other("it has no key")),
-        false => Ok(keys),
-    }
-}
-
-/// From the values of `--only` and `--keys-from`.
-pub(super) fn selection(only: &[String], keys_from: Option<&Path>) -> Result<Selection, Failure> {
-    let Some((kind, keys)) = only.split_first() else {
-        return Ok(Selection::All);
-    };
-    let mut keys = BTreeSet::from_iter(keys.iter().cloned().map(Bytes::from));
-    if let Some(path) = keys_from {
-        let read = match backup::is_standard(path) {
-            true => read_keys(io::stdin().lock()),
-            false => File::open(path).and_then(|file| read_keys(BufReader::new(file))),
-        };
-        let failure = |error| Failure::bad_arguments(format!("{}: {error}", backup::source(path)));
-        keys.extend(read.map_err(failure)?);
-    }
-    Ok(match keys.is_empty() {
-        true => Selection::Kind(kind.clone()),
-        false => Selection::Keys(kind.clone(), keys),
-    })
-}
 
 /// How many entities a restore treats in each way.
 #[derive(Default, Serialize)]
@@ -87,6 +31,12 @@ struct Counts {
     expired: u64,
     /// The keys that had no entity then, and have none now.
     absent: u64,
+    /// The keys that were named and cannot be restored, each with the reason.
+    #[serde(skip)]
+    missed: Vec<String>,
+    /// How many of the entities to import have timers or jobs.
+    #[serde(skip)]
+    scheduled: u64,
 }
 
 impl Counts {
@@ -114,20 +64,48 @@ impl Counts {
     }
 }
 
-pub(super) struct PutBack {
-    pub(super) selection: Selection,
-    pub(super) replaces: bool,
-    pub(super) keeps_new: bool,
-    pub(super) allows_empty: bool,
-    pub(super) is_dry_run: bool,
-    pub(super) json: bool,
+fn key_of(line: &Exported) -> &str {
+    let key = line.key.as_deref().or(line.key_hex.as_deref());
+    key.unwrap_or_default()
 }
 
-impl PutBack {
+/// What a restore has done, or would do.
+pub(super) struct Outcome {
+    pub(super) summary: String,
+    missed: Vec<String>,
+}
+
+impl Outcome {
+    pub(super) fn missed_keys(&self) -> u64 {
+        self.missed.len() as u64
+    }
+
+    /// Names the keys that are not restored, and fails if there are any.
+    pub(super) fn check_complete(&self) -> Result<u8, Failure> {
+        self.missed.iter().for_each(|line| errln!("{line}"));
+        match self.missed.len() {
+            0 => Ok(0),
+            count => Err(Failure::error(format!(
+                "{count} of the keys cannot be restored, as listed above; check their spelling and the time"
+            ))),
+        }
+    }
+}
+
+pub(super) struct PutBack<'a> {
+    pub(super) selection: Selection,
+    pub(super) arguments: &'a RestoreArgs,
+}
+
+impl PutBack<'_> {
     /// An empty variable in place of a key must not put back a whole kind.
     pub(super) fn check_confirmed(&self) -> Result<(), Failure> {
         match &self.selection {
-            Selection::Kind(kind) if !(self.replaces || self.keeps_new || self.is_dry_run) => {
+            Selection::Kind(kind)
+                if !(self.arguments.replace
+                    || self.arguments.keep_new
+                    || self.arguments.dry_run) =>
+            {
                 Err(Failure::bad_arguments(format!(
                     "--only without a key puts back every {kind}; see its effect with --dry-run. For the entities that did not exist then, {NEW_ENTITIES}"
                 )))
@@ -153,13 +131,15 @@ impl PutBack {
         }
     }
 
+    /// `is_own`: the archive's data is that of this cluster.
     pub(super) async fn run(
         &self,
         entities: &EntityClient,
         shards: u32,
         archive: &Archive,
         moment: &Moment,
-    ) -> Result<u8, Failure> {
+        is_own: bool,
+    ) -> Result<Outcome, Failure> {
         if let Some(kind) = self.kind() {
             entities.check_kind(kind, shards).await.map_err(unchanged)?;
         }
@@ -176,15 +156,31 @@ impl PutBack {
         let compared = selected.compare(entities, shards, show_progress(), add);
         compared.await.map_err(unchanged)?;
         let mut undo = None;
-        if !self.is_dry_run {
-            self.check(&counts)?;
-            if counts.changed + counts.appeared + counts.disappeared > 0 {
-                let file = file.into_inner().map_err(unchanged)?;
-                undo = undo::before_import(archive, entities).await?;
-                import(entities, file).await?;
-            }
+        let has_no_match = counts.existed_then() + counts.disappeared + counts.kept == 0;
+        if !self.arguments.dry_run || (has_no_match && self.kind().is_some()) {
+            self.check(&counts, moment, is_own, has_no_match)?;
         }
-        crate::write_out([self.describe(&counts, moment.time_ms(), undo)])
+        if !self.arguments.dry_run && counts.changed + counts.appeared + counts.disappeared > 0 {
+            let file = file.into_inner().map_err(unchanged)?;
+            undo = undo::before_import(archive, entities, &self.undo(&counts)).await?;
+            import(entities, file, &self.arguments.command_at(moment)).await?;
+        }
+        Ok(Outcome {
+            summary: self.describe(&counts, moment.time_ms(), undo),
+            missed: counts.missed,
+        })
+    }
+
+    /// The undo must delete the entities that this restore brings back, and they may be all that it selects.
+    fn undo(&self, counts: &Counts) -> Recipe {
+        match counts.appeared {
+            0 => Recipe {
+                command: self.arguments.command(&[]),
+                further: Vec::new(),
+                keeps_flags: self.arguments.again.is_none(),
+            },
+            _ => self.arguments.replacing_undo(),
+        }
     }
 
     /// Counts an entity, and writes its lines if it is to be imported.
@@ -200,21 +196,31 @@ impl PutBack {
             Effect::Absent => (&mut counts.absent, false),
             // A restore of the whole cluster also loads these, and they then expire.
             Effect::Expires => (&mut counts.expired, false),
-            Effect::Disappears if self.keeps_new => (&mut counts.kept, false),
+            Effect::Disappears if self.arguments.keep_new => (&mut counts.kept, false),
             Effect::Disappears => (&mut counts.disappeared, true),
             Effect::Appears => (&mut counts.appeared, true),
             _ => (&mut counts.changed, true),
         };
         *count += 1;
-        if !is_imported || self.is_dry_run {
+        let first = &lines[0];
+        let missed = match (&self.selection, effect) {
+            (Selection::Keys(..), Effect::Absent) => Some("it has no entity, then or now"),
+            (Selection::Keys(..), Effect::Expires) => Some("its expiry has passed"),
+            _ => None,
+        };
+        let describe =
+            |reason| format!("not restored: {} {:?}: {reason}", first.kind, key_of(first));
+        counts.missed.extend(missed.map(describe));
+        counts.scheduled +=
+            u64::from(is_imported && !(first.timers.is_empty() && first.jobs.is_empty()));
+        if !is_imported || self.arguments.dry_run {
             return Ok(());
         }
-        if let Some(error) = &lines[0].error {
-            let key = lines[0].key.as_ref().or(lines[0].key_hex.as_ref());
+        if let Some(error) = &first.error {
             return Err(io::Error::other(format!(
                 "{} {:?} was unreadable at that time ({error}); choose an earlier time, or leave that key out",
-                lines[0].kind,
-                key.map_or("", String::as_str)
+                first.kind,
+                key_of(first)
             )));
         }
         lines
@@ -223,19 +229,47 @@ impl PutBack {
     }
 
     /// Fails if the import would do something that the operator has not confirmed.
-    fn check(&self, counts: &Counts) -> Result<(), Failure> {
+    fn check(
+        &self,
+        counts: &Counts,
+        moment: &Moment,
+        is_own: bool,
+        has_no_match: bool,
+    ) -> Result<(), Failure> {
         let (kind, has_none) = (self.kind().unwrap_or_default(), counts.existed_then() == 0);
+        let url = quote(self.arguments.archive.as_deref().unwrap_or_default());
+        let history = |key: &str| {
+            format!(
+                "funk state history {} {} --archive {url}",
+                quote(kind),
+                quote(key)
+            )
+        };
         Err(unchanged(match self.single() {
-            Some((_, key)) if has_none && !self.replaces => format!(
-                "there was no {kind} {key:?} then; see `funk state history`, or confirm its deletion with --replace"
+            Some((_, key)) if has_no_match => {
+                format!("there is no {kind} {key:?}, then or now; check the key and the time")
+            }
+            None if has_no_match => format!(
+                "there is no such {kind}, then or now; check the kind, the keys and the time"
+            ),
+            Some((_, key)) if has_none && !self.arguments.replace => format!(
+                "there was no {kind} {key:?} then; see `{}`, or confirm its deletion with --replace",
+                history(&key)
             ),
             Some((_, key)) if counts.expired > 0 => format!(
-                "{kind} {key:?} would expire at once; print it with `funk state history --at`, change `expires`, and import that"
+                "{kind} {key:?} would expire at once; print it with `{} --at {} --window {}`, change `expires`, and import that",
+                history(&key),
+                format_time(moment.time_ms()),
+                moment.window()
             ),
-            None if has_none && !self.allows_empty => format!(
+            None if has_none && !self.arguments.allow_empty => format!(
                 "there was no such {kind} then; check the time and the keys, or confirm that with --allow-empty"
             ),
-            _ if counts.disappeared > 0 && !self.replaces => format!(
+            _ if counts.scheduled > 0 && !is_own => format!(
+                "the archive is another cluster's, and {} of these entities have timers or jobs, which would run here too. For a copy, leave out --only: the cluster then stays suspended",
+                counts.scheduled
+            ),
+            _ if counts.disappeared > 0 && !self.arguments.replace => format!(
                 "{} of these entities did not exist then; {NEW_ENTITIES}",
                 counts.disappeared
             ),
@@ -245,11 +279,11 @@ impl PutBack {
 
     fn describe(&self, counts: &Counts, time_ms: u64, undo: Option<Undo>) -> String {
         let (time, deleted) = (format_time(time_ms), counts.existed_then() == 0);
-        if self.json {
+        if self.arguments.json {
             let mut fields = json!(counts);
             fields["kind"] = json!(self.kind());
             fields["time_ms"] = json!(time_ms);
-            fields["dry_run"] = json!(self.is_dry_run);
+            fields["dry_run"] = json!(self.arguments.dry_run);
             fields["undo"] = json!(undo);
             if let Some((_, key)) = self.single() {
                 fields["key"] = json!(key);
@@ -258,7 +292,9 @@ impl PutBack {
             return fields.to_string();
         }
         match self.single() {
-            _ if self.is_dry_run => format!("a restore to {time}: {}", counts.describe(true)),
+            _ if self.arguments.dry_run => {
+                format!("a restore to {time}: {}", counts.describe(true))
+            }
             None => format!("restored to {time}: {}", counts.describe(false)),
             Some((kind, key)) if deleted => {
                 format!("deleted {kind} {key:?}, which did not exist at {time}")
@@ -268,7 +304,7 @@ impl PutBack {
     }
 }
 
-async fn import(entities: &EntityClient, file: Temporary) -> Result<(), Failure> {
+async fn import(entities: &EntityClient, file: Temporary, command: &str) -> Result<(), Failure> {
     let (mut options, mut show) = (import::Options::default(), show_count());
     (options.allow_delete, options.allow_any_time) = (true, true);
     let progress = move |progress: import::Progress| match progress.phase {
@@ -278,7 +314,7 @@ async fn import(entities: &EntityClient, file: Temporary) -> Result<(), Failure>
     let imported = entities.import_file(file, options, progress).await;
     let summary = imported.map_err(|error| match error {
         import::ImportError::Incomplete(error) => Failure::error(format!(
-            "the restore may be incomplete: {error}. Run it again, with the time that it has found"
+            "the restore may be incomplete: {error}. To complete it, run `{command}`"
         )),
         error => Failure::error(error),
     })?;
@@ -286,17 +322,4 @@ async fn import(entities: &EntityClient, file: Temporary) -> Result<(), Failure>
         errln!("funk state: warning: {warning}");
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_list_has_one_key_on_each_line() {
-        let keys = read_keys(&b"\xef\xbb\xbfb c\r\n\na\xff\nb c"[..]).unwrap();
-        assert_eq!(Vec::from_iter(keys), [&b"a\xff"[..], b"b c"]);
-        assert!(read_keys(&b"\n"[..]).is_err());
-        assert!(read_keys(BufReader::new(io::repeat(b'k'))).is_err());
-    }
 }

@@ -1,25 +1,30 @@
 //! `funk state restore`: its arguments, and restores from an archive.
 
 use std::io::Write;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use funk_config::internal::hide_passwords;
 use funk_state::EntityClient;
-use funk_state::archive::{Archive, ArchiveError, Compression, Moment, format_time};
+use funk_state::archive::{Archive, ArchiveError, Compression, Moment, Selection, format_time};
 use funk_state::backup::{IfNotEmpty, Summary};
+use funk_state::internal::lineage::{self, Data, Lineage, Plan, Request, Service};
 use indicatif::{HumanBytes, HumanDuration};
 use serde_json::json;
 
-use super::put_back::{self, PutBack};
+use super::put_back::PutBack;
+use super::repeats::{self, Guard, Stop};
 use super::times::{self, At, now_ms};
-use super::undo::{self, Undo};
-use super::{location, owner, show_progress};
+use super::undo::{self, Recipe, Undo};
+use super::{keys, location, owner, show_progress};
 use crate::failure::Failure;
+use crate::hints::quote;
 use crate::output::{self, errln};
-use crate::state::backup::{self, files::Partial};
+use crate::state::backup::{self, Target};
 use crate::state::connection::Connection;
+use crate::state::input::Input;
 use crate::state::temporary::Temporary;
 
 /// A time that is so recent may still arrive in the archive.
@@ -29,14 +34,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Args, Debug)]
 pub(in crate::state) struct RestoreArgs {
     /// The backup, or - for standard input
-    #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "at", "window", "only", "keys_from", "keep_new", "dry_run", "output", "take_over", "allow_empty"])]
+    #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "at", "window", "only", "keys_from", "keep_new", "dry_run", "output", "allow_empty"])]
     file: Option<PathBuf>,
     /// Restore from this archive instead, as `funk state archive` was given it
     #[arg(long, value_name = "URL")]
-    archive: Option<String>,
+    pub(super) archive: Option<String>,
     /// The time to restore, such as '2027-01-05 14:06:30 +01:00' or '10 minutes ago' (default: latest)
-    #[arg(long, value_name = "TIME", value_parser = times::at)]
-    at: Option<At>,
+    #[arg(long, value_name = "TIME", value_parser = written_time)]
+    at: Option<(String, At)>,
     /// The window that has the time, as `funk state archive --list` numbers them; for a time that the clock has shown twice
     #[arg(long, value_name = "NUMBER")]
     window: Option<u64>,
@@ -48,30 +53,38 @@ pub(in crate::state) struct RestoreArgs {
     keys_from: Option<PathBuf>,
     /// With --only: keep the entities that did not exist then
     #[arg(long, requires = "only", conflicts_with = "replace")]
-    keep_new: bool,
+    pub(super) keep_new: bool,
     /// Only print how many entities would change, appear and disappear
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Only write a backup of that time to this file; needs no cluster
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["only", "keys_from", "keep_new", "suspended", "replace", "dry_run"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["only", "keys_from", "keep_new", "suspended", "dry_run"])]
     output: Option<PathBuf>,
-    /// This cluster replaces the archived one, which is lost: pass the archive to it. Never use this for a copy
+    /// This cluster replaces the one that the data came from, which is lost: run its timers, messages and jobs, and continue its archive and its backups. Never use this for a copy
     #[arg(long, conflicts_with_all = ["only", "output"])]
     take_over: bool,
     /// Confirm a time at which there was no entity
     #[arg(long)]
-    allow_empty: bool,
-    /// Run no timer, message or job, and accept no change, until `funk state resume`
+    pub(super) allow_empty: bool,
+    /// Run no timer, message or job, and accept no change, until `funk state resume`. That is the default for the data of another cluster
     #[arg(long, visible_alias = "suspend")]
     suspended: bool,
-    /// Confirm that all existing state is to be deleted; with --only, that entities are deleted if they did not exist then
+    /// Confirm that all existing state is to be deleted; with --only, that entities are deleted if they did not exist then; with --output, that any file is overwritten
     #[arg(long, visible_alias = "yes")]
-    replace: bool,
+    pub(super) replace: bool,
+    /// Repeat the restore with this id, which discards later changes. Without this flag, a repeated restore changes nothing, and prints the id
+    #[arg(long, value_name = "ID", value_parser = repeats::parse_id, conflicts_with_all = ["dry_run", "output"])]
+    pub(super) again: Option<u64>,
     /// Print the summary as JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
     #[command(flatten)]
     connection: Connection,
+}
+
+/// The text tells whether a command is repeated, because a relative time differs in each run.
+fn written_time(text: &str) -> Result<(String, At), String> {
+    Ok((text.to_owned(), times::at(text)?))
 }
 
 /// Also tells the operator what it has found.
@@ -113,31 +126,165 @@ pub(super) fn unchanged(error: impl std::fmt::Display) -> Failure {
     Failure::error(format!("{error}. Nothing has changed"))
 }
 
+fn mention_suspension(lineage: &Lineage) {
+    if lineage.service == Service::Suspended {
+        errln!("all changes are suspended until `funk state resume`");
+    }
+}
+
+/// Rule A12. The archive also knows the clusters that have succeeded each other without a restore.
+async fn is_own(
+    lineage: &Lineage,
+    archive: &Archive,
+    moment: &Moment,
+    entities: &EntityClient,
+) -> bool {
+    lineage.owns(moment.into())
+        || (lineage.service != Service::Closed
+            && matches!(archive.belongs_to(entities).await, Ok(true)))
+}
+
+/// The commands that a restore prints, and what the store records of it.
+impl RestoreArgs {
+    /// This command without its time, `--again` and the flags in `omitted`.
+    pub(super) fn command(&self, omitted: &[&str]) -> String {
+        let path = |path: &PathBuf| quote(&path.to_string_lossy());
+        let mut words = vec!["funk state restore".to_owned()];
+        words.extend(self.file.iter().map(path));
+        words.extend(
+            self.archive
+                .iter()
+                .map(|url| format!("--archive {}", quote(url))),
+        );
+        words.extend((!self.only.is_empty()).then(|| "--only".to_owned()));
+        words.extend(self.only.iter().map(|word| quote(word)));
+        words.extend(
+            self.keys_from
+                .iter()
+                .map(|file| format!("--keys-from {}", path(file))),
+        );
+        let flags = self.flags().filter(|flag| !omitted.contains(flag));
+        words.extend(flags.map(str::to_owned));
+        words.join(" ")
+    }
+
+    fn flags(&self) -> impl Iterator<Item = &'static str> {
+        let flags = [
+            ("--keep-new", self.keep_new),
+            ("--take-over", self.take_over),
+            ("--allow-empty", self.allow_empty),
+            ("--suspended", self.suspended),
+            ("--replace", self.replace),
+        ];
+        flags
+            .into_iter()
+            .filter_map(|(flag, is_set)| is_set.then_some(flag))
+    }
+
+    /// This command, with the time that it has found.
+    pub(super) fn command_at(&self, moment: &Moment) -> String {
+        let (time, window) = (format_time(moment.time_ms()), moment.window());
+        let again = self.again.map(|id| format!(" --again {id:016x}"));
+        let (command, again) = (self.command(&[]), again.unwrap_or_default());
+        format!("{command} --at {time} --window {window}{again}")
+    }
+
+    /// For an undo that deletes entities, perhaps all of them.
+    pub(super) fn replacing_undo(&self) -> Recipe {
+        let is_missing = |flag: &&str| !self.flags().any(|own| own == *flag);
+        Recipe {
+            command: self.command(&["--keep-new", "--take-over"]),
+            further: ["--replace", "--allow-empty"]
+                .into_iter()
+                .filter(is_missing)
+                .collect(),
+            keeps_flags: !self.keep_new && self.again.is_none(),
+        }
+    }
+
+    /// `origin` is the file or the archive.
+    fn guard(&self, origin: &str, selection: &Selection) -> Guard {
+        let at = self.at.as_ref().filter(|(_, at)| at.0.is_some());
+        let at = at.map(|(text, _)| text);
+        let selected = match selection {
+            Selection::Kind(kind) => Some((kind, None, self.keep_new)),
+            Selection::Keys(kind, keys) => Some((kind, Some(keys), self.keep_new)),
+            _ => None,
+        };
+        let mut words = vec![self.command(&[])];
+        words.extend(
+            self.at
+                .iter()
+                .map(|(text, _)| format!("--at {}", quote(text))),
+        );
+        words.extend(self.window.map(|window| format!("--window {window}")));
+        words.extend((selected.is_none() && !self.replace).then(|| "--replace".to_owned()));
+        let has_time = at.is_some() || self.window.is_some();
+        Guard {
+            request: Request::new(&(origin, at, self.window), selected.as_ref(), self.again),
+            is_latest: self.archive.is_some() && !has_time && selected.is_none(),
+            command: words.join(" "),
+            json: self.json,
+        }
+    }
+}
+
 impl RestoreArgs {
     pub(in crate::state) async fn run(&self) -> Result<u8, Failure> {
         let Some(url) = &self.archive else {
             return self.restore_file().await;
         };
-        let archive = &location::open(url)?;
-        let selection = put_back::selection(&self.only, self.keys_from.as_deref())?;
+        let archive = location::open(url)?;
+        let result = self.restore_archive(&archive, url).await;
+        result.map_err(|failure| location::name_in(failure, url))
+    }
+
+    async fn find(&self, archive: &Archive) -> Result<Moment, Failure> {
+        let at = self.at.as_ref().map(|(_, at)| *at);
+        find(archive, at.unwrap_or_default(), self.window).await
+    }
+
+    async fn restore_archive(&self, archive: &Archive, url: &str) -> Result<u8, Failure> {
         let put_back = PutBack {
-            selection,
-            replaces: self.replace,
-            keeps_new: self.keep_new,
-            allows_empty: self.allow_empty,
-            is_dry_run: self.dry_run,
-            json: self.json,
+            selection: keys::selection(&self.only, self.keys_from.as_deref())?,
+            arguments: self,
         };
         put_back.check_confirmed()?;
-        let moment = &find(archive, self.at.unwrap_or_default(), self.window).await?;
         if let Some(path) = &self.output {
-            return self.save(archive, moment, path).await;
+            return self.save(archive, &self.find(archive).await?, path).await;
         }
-        let restore =
-            async |entities: &EntityClient, shards| match self.only.is_empty() && !self.dry_run {
-                true => self.restore_cluster(entities, archive, moment).await,
-                false => put_back.run(entities, shards, archive, moment).await,
-            };
+        let guard = self.guard(url.trim_end_matches('/'), &put_back.selection);
+        let restore = async |entities: &EntityClient, shards| {
+            if self.only.is_empty() && !self.dry_run {
+                return self.restore_cluster(entities, archive, url, &guard).await;
+            }
+            let moment = &self.find(archive).await?;
+            if self.dry_run {
+                let outcome = put_back
+                    .run(entities, shards, archive, moment, true)
+                    .await?;
+                crate::write_out([&outcome.summary])?;
+                return outcome.check_complete();
+            }
+            let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
+            if let Stop::Break(status) = guard.check(&lineage, Some(moment.into()))? {
+                return Ok(status);
+            }
+            let is_own = is_own(&lineage, archive, moment, entities).await;
+            let outcome = put_back
+                .run(entities, shards, archive, moment, is_own)
+                .await?;
+            let missed = outcome.missed_keys();
+            let recorded =
+                lineage::record(entities, &lineage, guard.request, moment.into(), missed).await;
+            crate::write_out([&outcome.summary])?;
+            if let Err(error) = recorded {
+                errln!(
+                    "funk state: warning: this restore is not recorded, so the same command would repeat it: {error}"
+                );
+            }
+            outcome.check_complete()
+        };
         self.connection.run(restore).await
     }
 
@@ -150,30 +297,83 @@ impl RestoreArgs {
                 hide_passwords(&name)
             )));
         }
+        let origin = match backup::is_standard(path) {
+            true => path.clone(),
+            false => std::path::absolute(path).map_err(Failure::error)?,
+        };
+        let guard = self.guard(&origin.to_string_lossy(), &Selection::All);
         let restore = async |entities: &EntityClient, _| {
-            let summary = self.load(entities, backup::open(path)?, &name).await?;
+            let mut file = backup::open(path)?;
+            let data = lineage::data_of(&mut file);
+            let data = data.map_err(|error| backup::restore_failure(&name, error))?;
+            let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
+            if let Stop::Break(status) = guard.check(&lineage, Some(data))? {
+                mention_suspension(&lineage);
+                return Ok(status);
+            }
+            let plan = self.plan(&lineage, &guard, false);
+            let summary = self.load(entities, file, &name, plan).await?;
             crate::write_out([backup::describe(&summary, "restored", self.json)])
         };
         self.connection.run(restore).await
+    }
+
+    /// Returns the cluster's lineage, or the exit status if the restore has been done before.
+    async fn check_repeat(
+        &self,
+        entities: &EntityClient,
+        archive: &Archive,
+        guard: &Guard,
+        data: Option<Data>,
+    ) -> Result<ControlFlow<u8, Lineage>, Failure> {
+        let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
+        let Stop::Break(status) = guard.check(&lineage, data)? else {
+            return Ok(ControlFlow::Continue(lineage));
+        };
+        mention_suspension(&lineage);
+        // The first run may have been interrupted before this last step.
+        if status == 0 && self.take_over && !matches!(archive.belongs_to(entities).await, Ok(true))
+        {
+            owner::check_abandoned(archive, entities).await?;
+            owner::take_over(archive, entities).await?;
+        }
+        Ok(ControlFlow::Break(status))
     }
 
     async fn restore_cluster(
         &self,
         entities: &EntityClient,
         archive: &Archive,
-        moment: &Moment,
+        url: &str,
+        guard: &Guard,
     ) -> Result<u8, Failure> {
+        let check = async |data| self.check_repeat(entities, archive, guard, data).await;
+        // First, because an archive has no latest time between a restore and the next base.
+        if let ControlFlow::Break(status) = check(None).await? {
+            return Ok(status);
+        }
+        let moment = &self.find(archive).await?;
+        if let ControlFlow::Break(status) = check(Some(moment.into())).await? {
+            return Ok(status);
+        }
         if self.take_over {
             owner::check_abandoned(archive, entities).await?;
         }
         let mut file = Temporary::create().map_err(Failure::error)?;
         self.merge(archive, moment, &mut file, Compression::None)
             .await?;
+        // Another run may have ended meanwhile, and then this one must not even suspend the cluster.
+        let lineage = match check(Some(moment.into())).await? {
+            ControlFlow::Break(status) => return Ok(status),
+            ControlFlow::Continue(lineage) => lineage,
+        };
+        let is_own = is_own(&lineage, archive, moment, entities).await;
         let (is_suspended, undo) = match self.replace {
-            true => undo::archive_the_present(archive, entities).await?,
+            true => undo::archive_the_present(archive, entities, &self.replacing_undo()).await?,
             false => (false, None),
         };
-        let loaded = self.load(entities, file, "the merged backup").await;
+        let plan = self.plan(&lineage, guard, is_own);
+        let loaded = self.load(entities, file, "the merged backup", plan).await;
         if is_suspended && loaded.is_err() {
             errln!("changes stay suspended until a restore succeeds, or `funk state resume`");
         }
@@ -187,7 +387,7 @@ impl RestoreArgs {
                 ))
             })?;
         } else if !is_suspended {
-            owner::mention_other_owner(archive, entities).await;
+            owner::mention_other_owner(archive, url, entities).await;
         }
         Ok(0)
     }
@@ -220,23 +420,38 @@ impl RestoreArgs {
         Ok(summary)
     }
 
+    fn plan<'a>(&self, lineage: &'a Lineage, guard: &Guard, is_own: bool) -> Plan<'a> {
+        Plan {
+            lineage,
+            request: guard.request,
+            existing: match self.replace {
+                true => IfNotEmpty::Replace,
+                false => IfNotEmpty::Fail,
+            },
+            takes_over: self.take_over || is_own,
+            suspends: self.suspended,
+        }
+    }
+
     async fn load(
         &self,
         entities: &EntityClient,
-        file: impl crate::state::input::Input,
+        file: impl Input,
         name: &str,
+        plan: Plan<'_>,
     ) -> Result<Summary, Failure> {
-        let existing = match self.replace {
-            true => IfNotEmpty::Replace,
-            false => IfNotEmpty::Fail,
-        };
-        let progress = show_progress();
-        let restored = match self.suspended {
-            true => entities.restore_suspended(file, existing, progress).await,
-            false => entities.restore(file, existing, progress).await,
-        };
-        let summary = restored.map_err(|error| backup::restore_failure(name, error))?;
-        if self.suspended {
+        let restored = lineage::restore(entities, file, plan, show_progress()).await;
+        let (summary, is_copy) = restored.map_err(|error| backup::restore_failure(name, error))?;
+        if is_copy {
+            let reason = match Data::from(&summary).source {
+                Some(_) => "the data is another cluster's",
+                None => "the data does not name its cluster",
+            };
+            errln!(
+                "{reason}, so this copy is suspended: it can be read, but it accepts no change, and runs no timer, message, job or handler of changes. \
+                 To start them all, run `funk state resume`. A restore with --take-over, which replaces a lost cluster, starts them by itself"
+            );
+        } else if self.suspended {
             errln!("all changes are suspended until `funk state resume`");
         }
         Ok(summary)
@@ -264,14 +479,16 @@ impl RestoreArgs {
             let written = self.merge(archive, moment, stdout, Compression::Fast);
             return written.await.map(|_| 0);
         }
-        backup::check_regular(path)?;
-        let failure = |error| Failure::error(format!("{}: {error}", path.display()));
-        let target = std::path::absolute(path).map_err(failure)?;
-        backup::files::remove_abandoned(&target);
-        let partial = Partial::create(&target).map_err(failure)?;
+        let target = Target::new(path, self.replace)?;
+        let partial = target.begin()?;
         let summary = self.merge(archive, moment, &partial.file, Compression::Fast);
         let summary = summary.await?;
-        partial.persist(&target).map_err(failure)?;
+        let supersedes = async |new: Data, old: Data| {
+            let sources = new.source.zip(old.source);
+            Ok(sources.is_some_and(|(new, old)| new.is_same_cluster(old))
+                && new.taken_ms >= old.taken_ms)
+        };
+        target.finish(partial, &summary, supersedes).await?;
         self.print(&summary, "wrote", moment, None)
     }
 }

@@ -20,6 +20,16 @@ pub(super) struct Undo {
     window: u64,
 }
 
+/// How the command that undoes a restore differs from that restore, apart from its time.
+pub(super) struct Recipe {
+    /// The restore's command without its time, and without the flags that the undo must not have.
+    pub(super) command: String,
+    /// The flags that the undo needs in addition.
+    pub(super) further: Vec<&'static str>,
+    /// Whether the restore's own flags are all valid for the undo.
+    pub(super) keeps_flags: bool,
+}
+
 async fn latest(archive: &Archive) -> Option<Undo> {
     let moment = archive.find(None).await.ok()?;
     Some(Undo {
@@ -29,7 +39,7 @@ async fn latest(archive: &Archive) -> Option<Undo> {
 }
 
 /// Runs before the restore, so that the operator also knows the time after an interruption.
-fn announce(undo: Option<Undo>, has_all: Option<bool>) -> Option<Undo> {
+fn announce(recipe: &Recipe, undo: Option<Undo>, has_all: Option<bool>) -> Option<Undo> {
     let warning = match (undo, has_all) {
         (_, None) => {
             Some("this archive does not follow the cluster, so it cannot undo this restore")
@@ -43,10 +53,19 @@ fn announce(undo: Option<Undo>, has_all: Option<bool>) -> Option<Undo> {
         errln!("funk state: warning: {warning}");
     }
     let undo = undo?;
-    errln!(
-        "to undo this, run the same restore with --at {} --window {} --replace",
+    let time = format!(
+        "--at {} --window {}",
         format_time(undo.time_ms),
         undo.window
+    );
+    let flags = [&[time.as_str()], &recipe.further[..]].concat().join(" ");
+    let difference = match recipe.keeps_flags {
+        true => format!(" the same restore with {flags}"),
+        false => String::new(),
+    };
+    errln!(
+        "to undo this, run{difference}\n`{} {flags}`",
+        recipe.command
     );
     Some(undo)
 }
@@ -55,10 +74,11 @@ fn announce(undo: Option<Undo>, has_all: Option<bool>) -> Option<Undo> {
 pub(super) async fn archive_the_present(
     archive: &Archive,
     entities: &EntityClient,
+    recipe: &Recipe,
 ) -> Result<(bool, Option<Undo>), Failure> {
     match archive.catch_up(entities).await.map_err(unchanged)? {
-        None => return Ok((false, announce(None, None))),
-        Some(false) => return Ok((false, announce(latest(archive).await, Some(false)))),
+        None => return Ok((false, announce(recipe, None, None))),
+        Some(false) => return Ok((false, announce(recipe, latest(archive).await, Some(false)))),
         Some(true) => {}
     }
     errln!("suspending all changes, so that the archive gets the last of them");
@@ -68,18 +88,19 @@ pub(super) async fn archive_the_present(
         (latest(archive).await, has_all)
     });
     let (undo, has_all) = last.await.unwrap_or_default();
-    Ok((true, announce(undo, Some(has_all))))
+    Ok((true, announce(recipe, undo, Some(has_all))))
 }
 
 /// Before a restore of some entities, while the cluster serves.
 pub(super) async fn before_import(
     archive: &Archive,
     entities: &EntityClient,
+    recipe: &Recipe,
 ) -> Result<Option<Undo>, Failure> {
     let has_all = archive.catch_up(entities).await.map_err(unchanged)?;
     let undo = match has_all {
         Some(_) => latest(archive).await,
         None => None,
     };
-    Ok(announce(undo, has_all))
+    Ok(announce(recipe, undo, has_all))
 }

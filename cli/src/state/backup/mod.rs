@@ -1,7 +1,8 @@
 //! `funk state backup` and `funk state restore`: the files and the output.
 
-pub(super) mod files;
+mod files;
 mod output;
+mod target;
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -12,13 +13,14 @@ use funk::Signals;
 use funk::runtime::Environment;
 use funk_state::EntityClient;
 use funk_state::backup::{self, BackupError, Progress, Summary};
+use funk_state::internal::lineage;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 
 use super::input::{self, with_progress};
 use crate::failure::Failure;
 use crate::output::errln;
-use files::Partial;
 use output::{Output, Pipe};
+pub(super) use target::Target;
 
 /// The seconds before each further attempt of a backup. A rolling restart can move shard 0 once for each node.
 const BACKOFFS: [u64; 8] = [1, 1, 2, 4, 8, 15, 30, 30];
@@ -83,7 +85,7 @@ pub(super) fn describe(summary: &Summary, verb: &str, json: bool) -> String {
 }
 
 /// A backup replaces its file by renaming, and a restore reads it twice.
-pub(super) fn check_regular(path: &Path) -> Result<(), Failure> {
+fn check_regular(path: &Path) -> Result<(), Failure> {
     match path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         true => Err(Failure::bad_arguments(format!(
             "{} must be a regular file, not a folder, a pipe or a device; - stands for standard input or output",
@@ -138,30 +140,33 @@ async fn fill(entities: &EntityClient, mut output: impl Output) -> Result<Summar
 }
 
 /// An earlier file of that name stays until the new one is durable. Only its owner can read it.
-pub(super) async fn write(entities: &EntityClient, path: &Path, json: bool) -> Result<u8, Failure> {
+pub(super) async fn write(
+    entities: &EntityClient,
+    path: &Path,
+    replaces: bool,
+    json: bool,
+) -> Result<u8, Failure> {
     if is_standard(path) {
         return write_to_stdout(entities, json).await;
     }
-    check_regular(path)?;
-    let target = path
-        .canonicalize()
-        .or_else(|_| std::path::absolute(path))
-        .map_err(Failure::error)?;
+    let target = Target::new(path, replaces)?;
     let mut signals = Signals::new().map_err(Failure::error)?;
-    // Before, to make room; and after, for a process that was killed meanwhile.
-    files::remove_abandoned(&target);
+    let supersedes = async |new, old| {
+        let supersedes = lineage::supersedes(entities, new, old).await;
+        supersedes.map_err(Failure::error)
+    };
     let written = async {
-        let partial = Partial::create(&target)?;
-        let summary = fill(entities, &partial.file).await?;
-        partial.persist(&target)?;
-        Ok(summary)
+        let partial = target.begin()?;
+        let summary = fill(entities, &partial.file).await;
+        let summary = summary.map_err(|error| failure(&path.display().to_string(), error))?;
+        let finished = target.finish(partial, &summary, supersedes).await;
+        finished.map(|()| summary)
     };
     let summary = tokio::select! {
         biased;
         () = signals.next() => Err(Failure::error(format!("interrupted by a signal; {} is unchanged", path.display()))),
-        written = written => written.map_err(|error| failure(&path.display().to_string(), error)),
+        written = written => written,
     }?;
-    files::remove_abandoned(&target);
     crate::write_out([describe(&summary, "backed up", json)])
 }
 
@@ -191,7 +196,7 @@ pub(super) fn restore_failure(name: &str, error: BackupError) -> Failure {
     match error {
         BackupError::Cluster(error) if error.is_retryable() || error.may_be_executed() => {
             Failure::error(format!(
-                "{error}. The restore may be incomplete, and then no entity is served. If `funk status` reports that, run it again"
+                "{error}. The restore may be incomplete, and then no entity is served. Run the same command again: it does not repeat a restore that is complete"
             ))
         }
         error => failure(name, error),

@@ -103,7 +103,7 @@ pub enum ArchiveError {
     Io(#[from] io::Error),
     /// An object that is needed is missing or corrupt.
     #[error(
-        "{0}; `funk state archive --verify` shows the times that can still be restored without it"
+        "{0}; `funk state archive URL --verify` shows the times that can still be restored without it"
     )]
     Damaged(Damage),
     /// The archive does not have the time. The text names those that it has.

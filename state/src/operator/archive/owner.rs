@@ -1,6 +1,5 @@
 //! Which cluster an archive belongs to, and how it passes to another: rule A6.
 
-use funk::ids::ClusterId;
 use funk::runtime::Environment;
 
 use super::archiver::TAKEOVER_TIMEOUT;
@@ -11,6 +10,7 @@ use crate::api::client::EntityClient;
 use crate::internal::feed::{self, Head, Point};
 use crate::mutants::{Mutant, mutated};
 use crate::types::feed::Gap;
+use crate::wire::lineage::Source;
 
 pub(super) const ADVICE: &str = "If this cluster is a copy, give it its own URL. \
     If the other is lost, restore it here with `funk state restore --archive URL --take-over`. \
@@ -45,8 +45,9 @@ impl Archive {
     }
 
     /// The cluster that has had a timeline. `None` if its label is damaged, or if release 0.1.3 has archived it.
-    pub(super) async fn cluster_of(&self, timeline: u64) -> Result<Option<ClusterId>> {
-        Ok(self.label_of(timeline).await?.map(|label| label.cluster))
+    pub(super) async fn source_of(&self, timeline: u64) -> Result<Option<Source>> {
+        let label = self.label_of(timeline).await?;
+        Ok(label.map(|Label { cluster, store }| Source { cluster, store }))
     }
 
     async fn label_of(&self, timeline: u64) -> Result<Option<Label>> {
@@ -114,8 +115,8 @@ impl Archive {
         if newest.end.timeline == head.end.timeline || self.is_owner(newest, client).await? {
             return Ok(());
         }
-        let id = self.cluster_of(newest.end.timeline).await?;
-        let id = id.map(|id| format!(" with the id {id}"));
+        let source = self.source_of(newest.end.timeline).await?;
+        let id = source.map(|source| format!(" with the id {}", source.cluster));
         Err(ArchiveError::NotOwner(format!(
             "the archive belongs to the cluster {name:?}{}, and this cluster is a copy or has come back empty. {ADVICE}",
             id.unwrap_or_default()

@@ -92,8 +92,10 @@ impl Archive {
             suspension: None,
         };
         let mut writer = match compression {
-            Compression::Fast => Writer::new(output, &origin),
-            Compression::None => Writer::with(output, &origin, flate2::Compression::none()),
+            Compression::Fast => Writer::new(output, &origin, moment.source),
+            Compression::None => {
+                Writer::with(output, &origin, moment.source, flate2::Compression::none())
+            }
         }?;
         let mut write = |row: Change| match portable(row) {
             Some(row) if row.value.is_some() => writer.write(&row),

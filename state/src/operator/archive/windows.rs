@@ -14,6 +14,7 @@ use super::{Archive, ArchiveError, Damage, Result, intact};
 use crate::mutants::{Mutant, mutated};
 use crate::operator::backup::Progress;
 use crate::store::control::Row;
+use crate::wire::lineage::Source;
 
 /// An error names so many windows, which are the nearest to its time.
 const MAX_NAMED_WINDOWS: usize = 4;
@@ -73,7 +74,7 @@ pub struct Moment {
     pub(super) manifest: Manifest,
     /// The last segment of its chain.
     last: u64,
-    cluster_id: Option<ClusterId>,
+    pub(crate) source: Option<Source>,
 }
 
 impl Moment {
@@ -94,7 +95,7 @@ impl Moment {
 
     /// Its id, which tells it from copies with that name. Release 0.1.3 has not recorded it.
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.cluster_id
+        self.source.map(|source| source.cluster)
     }
 
     /// The [number](Window::number) of its window.
@@ -324,7 +325,7 @@ impl Archive {
         Ok(Moment {
             time_ms,
             base,
-            cluster_id: self.cluster_of(manifest.before.end.timeline).await?,
+            source: self.source_of(manifest.before.end.timeline).await?,
             manifest,
             last: chain.last,
         })

@@ -1,12 +1,13 @@
 //! Backup files, format 1: one gzip member, which holds [`MAGIC`], the format, and frames.
 //!
 //! A frame is its length as four little-endian bytes, and postcard. The first is the [`Origin`], each further one a row, and the last is empty.
+//! The extra field of gzip's header has the [`Source`], where earlier releases ignore it.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 
-use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
+use flate2::{Compression, GzBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -14,10 +15,29 @@ use super::{BackupError, Summary};
 use crate::format::record::shard_of;
 use crate::store::Change;
 use crate::types::limits::MAX_COMMIT_BYTES;
+use crate::wire::lineage::Source;
 use crate::wire::{Origin, encode};
 
 const MAGIC: &[u8] = b"funk backup\n";
 const FORMAT: u8 = 1;
+/// The id of the subfield that has the source (RFC 1952).
+const SUBFIELD: &[u8] = b"fk";
+
+/// It ends with a checksum of its own, because gzip's omits the header.
+fn extra_field(source: Source) -> Vec<u8> {
+    let content = encode(&source);
+    let length = (content.len() + size_of::<u32>()) as u16;
+    let mut field = [SUBFIELD, &length.to_le_bytes(), &content].concat();
+    field.extend(crc32c::crc32c(&field).to_le_bytes());
+    field
+}
+
+fn source_in(field: &[u8]) -> Option<Source> {
+    let (field, checksum) = field.split_last_chunk()?;
+    let content = field.strip_prefix(SUBFIELD)?.get(size_of::<u16>()..)?;
+    let is_intact = crc32c::crc32c(field) == u32::from_le_bytes(*checksum);
+    postcard::from_bytes(content).ok().filter(|_| is_intact)
+}
 
 pub(crate) struct Writer<W: Write> {
     output: BufWriter<GzEncoder<W>>,
@@ -25,16 +45,25 @@ pub(crate) struct Writer<W: Write> {
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(output: W, origin: &Origin) -> io::Result<Self> {
-        Self::with(output, origin, Compression::fast())
+    pub(crate) fn new(output: W, origin: &Origin, source: Option<Source>) -> io::Result<Self> {
+        Self::with(output, origin, source, Compression::fast())
     }
 
-    pub(crate) fn with(output: W, origin: &Origin, compression: Compression) -> io::Result<Self> {
-        let mut output = BufWriter::new(GzEncoder::new(output, compression));
+    pub(crate) fn with(
+        output: W,
+        origin: &Origin,
+        source: Option<Source>,
+        compression: Compression,
+    ) -> io::Result<Self> {
+        let header = match source {
+            Some(source) => GzBuilder::new().extra(extra_field(source)),
+            None => GzBuilder::new(),
+        };
+        let mut output = BufWriter::new(header.write(output, compression));
         output.write_all(&[MAGIC, &[FORMAT]].concat())?;
         let mut writer = Self {
             output,
-            summary: Summary::new(origin),
+            summary: Summary::new(origin, source),
         };
         writer.frame(origin).map(|()| writer)
     }
@@ -61,7 +90,7 @@ impl<W: Write> Writer<W> {
 pub(crate) struct Reader<R> {
     input: BufReader<GzDecoder<BufReader<R>>>,
     pub(crate) origin: Origin,
-    pub(super) summary: Summary,
+    pub(crate) summary: Summary,
 }
 
 fn invalid(reason: &str) -> BackupError {
@@ -117,9 +146,13 @@ impl<R: Read> Reader<R> {
             return Err(invalid("it has the format of a newer release"));
         }
         let origin = frame(&mut input)?.ok_or_else(corrupt)?;
+        let extra = input.get_ref().header().and_then(|header| header.extra());
+        let source = extra
+            .map(|field| source_in(field).ok_or_else(corrupt))
+            .transpose()?;
         Ok(Self {
             input,
-            summary: Summary::new(&origin),
+            summary: Summary::new(&origin, source),
             origin,
         })
     }
@@ -151,6 +184,11 @@ mod tests {
 
     const GOLDEN: &[u8] = b"funk backup\n\x01\x09\0\0\0\x04shop\x06\x07\x01\x08\x0a\0\0\0\x04\0\x01ck\x01\x01v\x01\x09\0\0\0\0";
 
+    const SOURCE: Source = Source {
+        cluster: funk::ids::ClusterId(5),
+        store: Some(6),
+    };
+
     fn file(is_finished: bool) -> Vec<u8> {
         let (mut file, origin) = (
             Vec::new(),
@@ -162,7 +200,7 @@ mod tests {
             },
         );
         {
-            let mut writer = Writer::new(&mut file, &origin).unwrap();
+            let mut writer = Writer::new(&mut file, &origin, Some(SOURCE)).unwrap();
             writer
                 .write(&Change::new("\0\x01ck".into(), Some("v".into()), Some(9)))
                 .unwrap();
@@ -180,7 +218,9 @@ mod tests {
             .read_to_end(&mut plain)
             .unwrap();
         assert_eq!(plain, GOLDEN);
+        assert_eq!(file(true)[10..19], *b"\x0b\0fk\x07\0\x05\x01\x06");
         let summary = verify(&file(true)[..]).unwrap();
+        assert_eq!(summary.source, Some(SOURCE));
         assert_eq!(
             (
                 &*summary.cluster,

@@ -15,13 +15,15 @@ use funk::runtime::Environment;
 use crate::api::client::EntityClient;
 use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey};
+use crate::internal::feed;
 use crate::operator::export::decode;
 use crate::store::batch::BackupSize;
 use crate::store::control::{Row, START};
 use crate::store::{Change, disk};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, is_unknown_call};
+use crate::wire::lineage::Source;
+use crate::wire::{BACKUP_TOO_NEW, Begin, Mark, Operation, Origin, is_unknown_call};
 use file::{Reader, Writer};
 use renumber::renumber;
 
@@ -46,10 +48,12 @@ pub struct Summary {
     pub records: u64,
     /// The size of their keys and values, uncompressed.
     pub bytes: u64,
+    #[serde(skip)]
+    pub(crate) source: Option<Source>,
 }
 
 impl Summary {
-    fn new(origin: &Origin) -> Self {
+    fn new(origin: &Origin, source: Option<Source>) -> Self {
         Self {
             cluster: origin.cluster.clone(),
             taken_ms: origin.taken_ms,
@@ -57,6 +61,7 @@ impl Summary {
             entities: 0,
             records: 0,
             bytes: 0,
+            source,
         }
     }
 
@@ -173,10 +178,26 @@ impl EntityClient {
         output: impl Write,
         mut progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
-        let (id, origin): (u64, Origin) = self.step(Operation::BeginBackup).await?;
+        let begun = self.send_step(ShardId(0), Operation::BeginBackup).await?;
+        let (id, origin): (u64, Origin) = decode(&begun)?;
+        let source = match decode::<(u64, Origin, Source)>(&begun) {
+            Ok((.., source)) => Some(source),
+            // In a rolling upgrade, the owner may name it only in this way.
+            Err(_) => feed::identity(self)
+                .await
+                .ok()
+                .flatten()
+                .map(|identity| Source {
+                    cluster: identity.cluster,
+                    store: identity.store,
+                }),
+        };
         let read = |after, bytes| self.step::<Vec<Row>>(Operation::ReadBackup { id, after, bytes });
-        let (mut writer, mut after, mut bytes) =
-            (Writer::new(output, &origin)?, Some(START), MIN_PAGE_BYTES);
+        let (mut writer, mut after, mut bytes) = (
+            Writer::new(output, &origin, source)?,
+            Some(START),
+            MIN_PAGE_BYTES,
+        );
         while let Some((shard, _)) = after {
             progress(Progress {
                 phase: "shards read",
@@ -197,6 +218,9 @@ impl EntityClient {
     /// Replaces all entities by those of a backup, in the store that the nodes were started with. That store becomes the cluster's, and a
     /// suspension ends. The file is verified before anything changes.
     ///
+    /// Each call restores, and the timers, messages and jobs of the backup then run. For a copy of a cluster, use
+    /// [`restore_suspended`](Self::restore_suspended).
+    ///
     /// The entries of logs keep their indexes, and get new [positions](crate::Position), so that subscribers learn of the restore. They
     /// keep their positions only if the cluster is still in the suspension in which the backup was taken.
     ///
@@ -214,8 +238,9 @@ impl EntityClient {
         existing: IfNotEmpty,
         progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
-        let finish = |generation| Operation::FinishRestore { generation };
-        self.load_backup(input, existing, finish, progress).await
+        let finish = |generation, _| Operation::FinishRestore { generation };
+        self.load_backup(input, existing, Begin::Always, finish, progress)
+            .await
     }
 
     /// Like [`restore`](Self::restore), but the cluster is then [suspended](Self::suspend), before any timer, message or job has run.
@@ -230,15 +255,18 @@ impl EntityClient {
         progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
         self.step::<()>(Operation::FinishSuspended(None)).await?;
-        let finish = |generation| Operation::FinishSuspended(Some(generation));
-        self.load_backup(input, existing, finish, progress).await
+        let finish = |generation, _| Operation::FinishSuspended(Some(generation));
+        self.load_backup(input, existing, Begin::Always, finish, progress)
+            .await
     }
 
-    async fn load_backup(
+    /// `finish` makes the last step from the generation, and from whether the backup has all that the cluster had.
+    pub(crate) async fn load_backup(
         &self,
         mut input: impl Read + Seek,
         existing: IfNotEmpty,
-        finish: fn(u64) -> Operation,
+        begin: Begin,
+        finish: impl FnOnce(u64, bool) -> Operation,
         mut progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
         let mut report = |phase, done, total| progress(Progress { phase, done, total });
@@ -270,11 +298,19 @@ impl EntityClient {
         };
         input.rewind()?;
         let (mut reader, replaces) = (Reader::new(input)?, existing == IfNotEmpty::Replace);
-        let begin = Operation::BeginRestore {
-            origin: reader.origin.clone(),
-            rows: unchecked.rows,
-            bytes: unchecked.bytes,
-            replaces,
+        let origin = reader.origin.clone();
+        let begin = match begin {
+            Begin::Always => Operation::BeginRestore {
+                origin,
+                rows: unchecked.rows,
+                bytes: unchecked.bytes,
+                replaces,
+            },
+            Begin::After(last) => Operation::BeginAfter {
+                last,
+                origin,
+                replaces,
+            },
         };
         let begun = self.send_step(ShardId(0), begin).await?;
         let (mark, is_lossless): (Mark, bool) =
@@ -316,7 +352,7 @@ impl EntityClient {
                 Some(summary.records),
             );
         }
-        self.order(finish(generation)).await?;
+        self.order(finish(generation, is_lossless)).await?;
         // Clients may have written by now, so a failure must not suggest repeating the restore.
         while let Ok(1..) = self
             .step::<u64>(Operation::FreeLog(reader.origin.clone()))

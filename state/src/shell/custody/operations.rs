@@ -1,5 +1,8 @@
 //! An owner's side of the operations on the whole store: rules O4 to O7. Each step can be repeated.
 
+mod lineage;
+mod snapshots;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,24 +11,20 @@ use funk::versions::since;
 use funk::{Cluster, ShardId};
 
 use super::check::{for_operator, read, replacement};
-use super::{Backup, Custody, RESTORING};
-use crate::engine::custody::{ControlRecord, Found, Mode, StoreId, decode};
+use super::{Custody, RESTORING};
+use crate::engine::custody::{ControlRecord, Found, Mode, StoreId};
 use crate::format::index::CATALOG_KEY;
 use crate::format::record::shard_of;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::Gateway;
 use crate::shell::node::Node;
 use crate::shell::shards::Shards;
 use crate::store::batch::BackupSize;
-use crate::store::control::{Control, Position, Row, SHARD, START, Snapshot, Swap};
+use crate::store::control::{Control, Row, START, Swap};
 use crate::store::{Change, StoreError};
 use crate::types::error::{Error, ErrorKind};
-use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{BACKUP_TOO_NEW, Mark, Operation, Origin, SNAPSHOT_LOST, encode};
+use crate::wire::{BACKUP_TOO_NEW, Begin, Mark, Operation, Origin, encode};
 
-/// Each holds a connection, or keeps the log store from reusing the space of replaced rows. A further one ends the one that was used longest ago.
-const MAX_BACKUPS: usize = 2;
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// So many of the longest keys fit one entry of the log.
 const KEYS_PER_DELETION: usize = 512;
@@ -39,6 +38,12 @@ fn needs_confirmation() -> Error {
 
 fn superseded() -> Error {
     Error::invalid("another operation has interrupted this restore; run it again")
+}
+
+fn overtaken() -> Error {
+    Error::invalid(
+        "another restore has ended meanwhile, so this one has changed nothing; run it again",
+    )
 }
 
 /// Carries out an operator's calls that concern the whole store.
@@ -80,7 +85,9 @@ impl Operations {
         if cluster.register().is_none()
             && !matches!(
                 operation,
-                Operation::BeginBackup | Operation::ReadBackup { .. }
+                Operation::BeginBackup
+                    | Operation::ReadBackup { .. }
+                    | Operation::Lineage { prepares: false }
             )
         {
             return Err(Error::invalid(
@@ -137,8 +144,10 @@ impl Operations {
                 self.ask_store(self.custody.adopt(|record| record.generation = random))
                     .await
             }
+            Operation::Init => return Ok(encode(&self.init(cluster).await?)),
             Operation::BeginBackup => {
-                return Ok(encode(&(random, self.begin_backup(cluster, random).await?)));
+                let origin = self.begin_backup(cluster, random).await?;
+                return Ok(encode(&(random, origin, self.source(cluster).await?)));
             }
             Operation::ReadBackup { id, after, bytes } => {
                 return Ok(encode(&self.read_backup(id, after, bytes).await?));
@@ -155,8 +164,33 @@ impl Operations {
                     file_bytes: None,
                 };
                 self.gateway.check_room(cluster, size).await?;
-                let begun = self.begin_restore(cluster, &origin, replaces, random);
+                let begun = self.begin_restore(cluster, &origin, replaces, Begin::Always, random);
                 return Ok(encode(&begun.await?));
+            }
+            Operation::BeginAfter {
+                last,
+                origin,
+                replaces,
+            } => {
+                let begun =
+                    self.begin_restore(cluster, &origin, replaces, Begin::After(last), random);
+                return Ok(encode(&begun.await?));
+            }
+            Operation::Lineage { prepares } => {
+                return Ok(encode(&self.lineage(cluster, prepares).await?));
+            }
+            Operation::Record(restore) => {
+                return self
+                    .record(restore, |_| Ok(()))
+                    .await
+                    .map(|()| Bytes::new());
+            }
+            Operation::FinishRecorded { restore, suspends } => {
+                let mode = match suspends {
+                    true => Mode::Suspended(restore.id),
+                    false => Mode::Active,
+                };
+                self.finish_recorded(restore, mode).await
             }
             Operation::CheckRoom(size) => {
                 return self
@@ -263,79 +297,36 @@ impl Operations {
         self.ask_store(self.gateway.open(cluster, true)).await
     }
 
-    async fn begin_backup(&self, cluster: &Cluster, id: u64) -> Result<Origin, Error> {
+    async fn init(&self, cluster: &Cluster) -> Result<Option<Mark>, Error> {
+        let refusal = match self.custody.admitted_record().await {
+            Ok(found)
+                if found
+                    .record
+                    .as_ref()
+                    .is_some_and(|record| record.mode.is_restoring()) =>
+            {
+                return Err(Error::invalid(RESTORING));
+            }
+            Ok(_) => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::Invalid => error,
+            Err(error) => return Err(error),
+        };
         let control = self.gateway.control()?;
-        let checked = self
-            .custody
-            .admitted_record()
+        if self
+            .ask_store(self.custody.remembered(cluster))
             .await?
-            .record
-            .unwrap_or_default();
-        let snapshot: Arc<dyn Snapshot> = self.ask_store(control.snapshot()).await?.into();
-        let first = self
-            .ask_store(snapshot.page((SHARD, Bytes::new()), 1))
-            .await?
-            .pop();
-        let record: ControlRecord = first
-            .and_then(|(_, row)| decode(&row.value?))
-            .unwrap_or_default();
-        if record.mode.is_restoring() {
-            return Err(Error::invalid(RESTORING));
+            .is_some()
+        {
+            return Err(refusal);
         }
-        if record.id != checked.id {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                "the store has just been replaced",
-            ));
+        self.open_or_create(cluster).await?;
+        if self.ask_store(read(control, &[])).await?.record.is_some()
+            || self.has_rows(control).await?
+        {
+            return Err(refusal);
         }
-        let mut backups = lock(&self.custody.backups);
-        backups.sort_by_key(|backup| std::cmp::Reverse(backup.used_at));
-        backups.truncate(MAX_BACKUPS - 1);
-        backups.push(Backup {
-            id,
-            snapshot,
-            pages: Arc::default(),
-            used_at: cluster.environment().now(),
-        });
-        let suspension = match record.mode {
-            Mode::Suspended(suspension) => Some(suspension),
-            _ => None,
-        };
-        Ok(Origin {
-            cluster: cluster.name().to_string(),
-            shards: cluster.shard_map().shards(),
-            taken_ms: self.node.now_ms(),
-            suspension,
-        })
-    }
-
-    /// No rows: the backup is complete. Without a position it is closed.
-    async fn read_backup(
-        &self,
-        id: u64,
-        after: Option<Position>,
-        bytes: usize,
-    ) -> Result<Vec<Row>, Error> {
-        let Some(after) = after else {
-            lock(&self.custody.backups).retain(|backup| backup.id != id);
-            return Ok(Vec::new());
-        };
-        let backup = lock(&self.custody.backups)
-            .iter_mut()
-            .find(|backup| backup.id == id)
-            .map(|backup| {
-                backup.used_at = self.node.environment().now();
-                (backup.snapshot.clone(), backup.pages.clone())
-            });
-        let (mut snapshot, pages) = backup.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
-        if mutated(Mutant::BackupWithoutSnapshot) {
-            snapshot = self
-                .ask_store(self.gateway.control()?.snapshot())
-                .await?
-                .into();
-        }
-        let page = pages.read(&*snapshot, after, bytes.clamp(1, MAX_COMMIT_BYTES));
-        self.ask_store(page).await
+        // It edits nothing, so a restore that begins meanwhile is not disturbed.
+        self.ask_store(self.custody.adopt(|_| {})).await.map(Some)
     }
 
     /// Fails unless all nodes have protocol version 6. A cluster that has just been formed or upgraded needs a moment to switch.
@@ -375,6 +366,7 @@ impl Operations {
         cluster: &Cluster,
         origin: &Origin,
         replaces: bool,
+        begin: Begin,
         random: u64,
     ) -> Result<(Mark, bool), Error> {
         let control = self.gateway.control()?;
@@ -384,6 +376,12 @@ impl Operations {
             .await?
             .record
             .unwrap_or_default();
+        self.custody.check_not_foreign(cluster, &record)?;
+        if let Begin::After(last) = begin
+            && self.restores().await?.last().map(|restore| restore.id) != last
+        {
+            return Err(overtaken());
+        }
         let remembered = self
             .custody
             .remembered(cluster)
@@ -408,7 +406,12 @@ impl Operations {
             Some(StoreId::Log) => self.log_of(origin).await?.is_some(),
             _ => is_in_use && Some(record.mode) == origin.suspension.map(Mode::Suspended),
         };
+        let was_loading = record.mode == Mode::Loading && matches!(begin, Begin::After(_));
         let close = |record: &mut ControlRecord| {
+            // Another restore has ended since the list was read.
+            if was_loading && !record.mode.is_restoring() {
+                return;
+            }
             record.mode = if is_in_use && !is_partial(record) {
                 Mode::Closing
             } else {
@@ -416,10 +419,11 @@ impl Operations {
             };
             record.generation = random;
         };
-        Ok((
-            self.ask_store(self.custody.adopt(close)).await?,
-            is_lossless,
-        ))
+        let mark = self.ask_store(self.custody.adopt(close)).await?;
+        if was_loading && mark.generation == record.generation {
+            return Err(overtaken());
+        }
+        Ok((mark, is_lossless))
     }
 
     async fn advance(&self, generation: u64, from: Mode, to: Mode) -> Result<Mark, Error> {

@@ -10,10 +10,10 @@ use funk_harness::program::Ran;
 use super::puppet::Puppet;
 use crate::common::{Scratch, until};
 
-const FLAGS: &str = "--state log --feed 16";
+pub(super) const FLAGS: &str = "--state log --feed 16";
 
 /// Runs `funk state` on a cluster. The word `URL` stands for the archive in the scratch folder.
-fn state_of(scratch: &Scratch, proxy: &Puppet, words: &str) -> Ran {
+pub(super) fn state_of(scratch: &Scratch, proxy: &Puppet, words: &str) -> Ran {
     let url = format!("file://{}", scratch.join("archive"));
     let line = format!("state {words} --connect {}", proxy.node.addr);
     let words = line.split(' ').map(|w| if w == "URL" { &url } else { w });
@@ -21,7 +21,7 @@ fn state_of(scratch: &Scratch, proxy: &Puppet, words: &str) -> Ran {
 }
 
 /// Returns when the archive has so many windows.
-fn start_archiver(scratch: &Scratch, proxy: &Puppet, windows: usize) -> Running {
+pub(super) fn start_archiver(scratch: &Scratch, proxy: &Puppet, windows: usize) -> Running {
     let url = format!("file://{}", scratch.join("archive"));
     let addr = proxy.node.addr.to_string();
     let mut archiver = scratch.command(&["state", "archive", &url, "--connect", &addr]);
@@ -76,7 +76,12 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
     proxy.value("bob").is(200, "last");
     let file = scratch.join("backup");
     then(&format!("restore --output {file}")).succeeds();
-    state(&format!("restore {file} --replace --suspended")).succeeds();
+    let repeated = state(&format!("restore {file} --replace --json")).json();
+    let id = repeated[0]["id"].as_str().unwrap();
+    state(&format!(
+        "restore {file} --replace --suspended --again {id}"
+    ))
+    .succeeds();
     assert_eq!(state("export").json().len(), 1);
 
     state("archive URL --verify").succeeds();
@@ -89,7 +94,7 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
     let verified = state("archive URL --verify");
     assert!(verified.out.contains(lost), "{verified:?}");
     verified.fails(1, &["cannot be used"]);
-    then("restore --replace").fails(1, &[lost, "Nothing has changed"]);
+    then(&format!("restore --output {file}")).fails(1, &[lost, "Nothing has changed"]);
 }
 
 #[test]
@@ -116,10 +121,16 @@ fn a_kind_or_a_list_of_keys_is_put_back_after_a_dry_run() {
     restore("--only typo --replace").fails(1, &["no kind"]);
     restore("--only proxy ann new").fails(1, &["--keep-new", "Nothing has changed"]);
     restore("--only proxy new newer --replace").fails(1, &["--allow-empty"]);
+    restore("--only proxy typo --replace").fails(1, &["then or now"]);
+    restore("--only proxy typo other --dry-run").fails(1, &["then or now"]);
     proxy.value("ann").is(200, "bad");
 
     let keys = scratch.join("keys");
-    std::fs::write(&keys, "ann\nsame\n").unwrap();
+    std::fs::write(&keys, "same\r\nann \r\n").unwrap();
+    let partial = || restore(&format!("--only proxy --keys-from {keys}"));
+    partial().fails(1, &["not restored: proxy \"ann \""]);
+    partial().fails(1, &["left out 1 keys"]);
+    std::fs::write(&keys, "\u{feff}ann\r\nsame\r\n").unwrap();
     assert_eq!(
         counts(&format!("--only proxy --keys-from {keys}")),
         [1, 0, 0, 1]
@@ -144,7 +155,11 @@ fn an_empty_cluster_is_refused_until_it_takes_the_archive_over() {
     proxy.value("ann").is(404, "");
     let refused = state("archive URL --keep 36h");
     assert!(refused.out.contains("for 1 day 12 hours"), "{refused:?}");
-    refused.fails(1, &["come back empty", "restore --archive URL --take-over"]);
+    let advice = format!(
+        "restore --archive file://{} --take-over",
+        scratch.join("archive")
+    );
+    refused.fails(1, &["come back empty", &advice]);
 
     // A mistake, which must not end in an empty restore.
     state("archive URL --take-over").succeeds();

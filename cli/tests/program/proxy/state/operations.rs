@@ -7,17 +7,17 @@ use super::postgres_server::{PASSWORD, Postgres, find};
 use super::puppet::send;
 use crate::common::{Node, Ran, Scratch, until};
 
-struct Site {
-    scratch: Scratch,
-    program: Example,
-    postgres: Postgres,
+pub(super) struct Site {
+    pub(super) scratch: Scratch,
+    pub(super) program: Example,
+    pub(super) postgres: Postgres,
 }
 
 /// A cluster of one node.
-struct Proxy(Node, String);
+pub(super) struct Proxy(pub(super) Node, pub(super) String);
 
 impl Site {
-    fn new(name: &str) -> Option<Self> {
+    pub(super) fn new(name: &str) -> Option<Self> {
         let mut postgres = Postgres::create()?;
         postgres.start(&[]);
         Some(Self {
@@ -27,7 +27,7 @@ impl Site {
         })
     }
 
-    fn proxy(&self, name: &str, store_and_flags: &str) -> Proxy {
+    pub(super) fn proxy(&self, name: &str, store_and_flags: &str) -> Proxy {
         let arguments = format!(
             "--name {name} --listen 127.0.0.1:0 --data-dir {} --state {store_and_flags}",
             self.scratch.join(name)
@@ -36,7 +36,7 @@ impl Site {
         Proxy(node, http)
     }
 
-    fn run(&self, program: &str, arguments: &[&str]) -> String {
+    pub(super) fn run(&self, program: &str, arguments: &[&str]) -> String {
         let output = Command::new(find(program).unwrap())
             .args(["-d", &self.postgres.url()])
             .args(arguments)
@@ -50,11 +50,11 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn sql(&self, statement: &str) -> String {
+    pub(super) fn sql(&self, statement: &str) -> String {
         self.run("psql", &["-XAtc", statement]).trim().to_owned()
     }
 
-    fn state(&self, proxy: &Proxy, arguments: &[&str]) -> Ran {
+    pub(super) fn state(&self, proxy: &Proxy, arguments: &[&str]) -> Ran {
         self.scratch.funk(
             &[
                 &["state"],
@@ -67,7 +67,7 @@ impl Site {
 }
 
 impl Proxy {
-    fn add(&self, id: &str) -> String {
+    pub(super) fn add(&self, id: &str) -> String {
         let post = || {
             send(
                 &self.1,
@@ -80,7 +80,7 @@ impl Proxy {
         until(post, |response| response.status() == 200).text()
     }
 
-    fn rejects(&self, reason: &str) {
+    pub(super) fn rejects(&self, reason: &str) {
         self.0.logs(&[reason]);
         assert_eq!(
             send(&self.1, "GET /counters/ann", "", b"").read().status(),
@@ -88,7 +88,7 @@ impl Proxy {
         );
     }
 
-    fn stop(mut self) {
+    pub(super) fn stop(mut self) {
         self.0.terminate();
     }
 }
@@ -115,32 +115,6 @@ fn o1_a_wrong_state_creates_nothing_and_can_be_undone() {
     proxy.rejects("use-store");
     site.state(&proxy, &["use-store"]).succeeds();
     assert_eq!(proxy.add("c"), "1");
-}
-
-#[test]
-fn o2_staging_is_rejected_until_production_has_stopped() {
-    let Some(site) = Site::new("second-cluster") else {
-        return;
-    };
-    let url = site.postgres.url();
-    site.sql("CREATE SCHEMA staging");
-    let production = site.proxy("production", &url);
-    assert_eq!(production.add("a"), "1");
-    let staging = site.proxy(
-        "staging",
-        &format!("{url}?options=-csearch_path%3Dstaging,public"),
-    );
-    staging.rejects("another cluster is using this database");
-    assert_eq!(production.add("b"), "2");
-    production.stop();
-    assert_eq!(staging.add("c"), "3");
-    staging.stop();
-    assert_eq!(
-        site.sql("SELECT count(*) FROM funk_state WHERE shard = 1048576 AND length(key) > 1"),
-        "0",
-        "leases are left"
-    );
-    assert_eq!(site.proxy("production", &url).add("d"), "4");
 }
 
 #[test]
@@ -172,10 +146,11 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
     let Some(url) = site.postgres.start_bouncer() else {
         return;
     };
-    let (proxy, file, cut) = (
+    let (proxy, file, cut, later) = (
         site.proxy("n1", "log --shards 8"),
         site.scratch.join("backup"),
         site.scratch.join("cut"),
+        site.scratch.join("later"),
     );
     assert_eq!(proxy.add("a"), "1");
     site.state(&proxy, &["suspend"]).succeeds();
@@ -209,22 +184,26 @@ fn o6_a_backup_goes_from_the_log_through_pgbouncer_and_back() {
 
     let proxy = site.proxy("n1", &format!("{url} --shards 8"));
     proxy.rejects("keeps its entities in its log");
+    site.state(&proxy, &["init"])
+        .fails(1, &["keeps its entities in its log"]);
     site.state(&proxy, &["restore", &file]).succeeds();
     assert_eq!([proxy.add("a"), proxy.add("b")], ["1", "2"]);
+    site.state(&proxy, &["backup", &file]).succeeds();
     std::fs::write(&cut, std::fs::read(&file).unwrap().split_last().unwrap().1).unwrap();
     site.state(&proxy, &["restore", &cut, "--replace"])
         .fails(1, &["truncated"]);
-    site.state(&proxy, &["restore", &file])
-        .fails(1, &["--replace"]);
-    site.state(&proxy, &["backup", &file]).succeeds();
     assert_eq!([proxy.add("c"), proxy.add("d")], ["3", "4"]);
-    site.state(&proxy, &["restore", &file, "--replace"])
+    std::fs::copy(&file, &later).unwrap();
+    site.state(&proxy, &["restore", &later])
+        .fails(1, &["--replace"]);
+    site.state(&proxy, &["restore", &later, "--replace"])
         .succeeds();
     assert_eq!(proxy.add("d"), "3");
 
     let proxy = site.proxy("n2", "log --shards 3 --await-restore");
-    proxy.rejects("waits for `funk state restore`");
-    site.state(&proxy, &["restore", &file]).succeeds();
+    proxy.rejects("funk state restore");
+    site.state(&proxy, &["restore", &file, "--take-over"])
+        .succeeds();
     assert_eq!([proxy.add("b"), proxy.add("e")], ["2", "3"]);
 }
 
