@@ -1,23 +1,20 @@
-# Archives every change of kubernetes-proxy.yaml, whose proxies need --state and --feed for it. See docs/operating/archive.md.
+# Archives every change of kubernetes-proxy.yaml, whose proxies need --feed for it. See docs/operating/archive.md. Name your bucket
+# below, and write AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION to bucket.env. Then:
 #
 #   funk ca issue certs archive --operator
 #   kubectl create secret generic shop-archiver --from-file=certs/ca.pem --from-file=certs/archive.pem --from-file=certs/archive.key
-#   kubectl create secret generic shop-bucket --from-env-file=bucket.env    # AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION
+#   kubectl create secret generic shop-bucket --from-env-file=bucket.env
 #   kubectl apply -f deploy/kubernetes-archive.yaml
 #
-# The nodes report the condition `feed-lag` if an archiver has run, and none keeps up. These pods also have all that a restore needs:
+# The nodes report the condition `feed-lag` if an archiver has run, and none keeps up. While the cluster runs, these pods can also take
+# it back to an earlier time:
 #
 #   kubectl exec deploy/shop-archive -- funk state restore --archive s3://BUCKET/shop --at '10 minutes ago' --dry-run \
 #     --connect shop-nodes:7401 --tls /certificates --client archive
 #
 # The archive belongs to one cluster, and the archivers of any other exit. So give a copy its own URL.
 #
-# After a total loss, start the proxies with FUNK_AWAIT_RESTORE=true. Restore from a copy of this pod, because the archivers may be restarting:
-#
-#   kubectl debug POD -it --copy-to=shop-restore --container=archiver -- funk state restore --archive s3://BUCKET/shop --take-over \
-#     --connect shop-nodes:7401 --tls /certificates --client archive
-#
-# Add --replace if the proxies have come back empty and have served. The archivers then continue by themselves.
+# After a total loss, leave the archivers running, and use kubernetes-restore.yaml. kubernetes-drill.yaml rehearses that.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

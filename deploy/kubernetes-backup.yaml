@@ -1,12 +1,18 @@
 # An hourly backup of the entities of kubernetes-proxy.yaml. See docs/operating/backups.md.
 #
-#   funk ca issue certs backup --operator
-#   kubectl create secret generic shop-operator --from-file=certs/ca.pem --from-file=certs/backup.pem --from-file=certs/backup.key
 #   kubectl apply -f deploy/kubernetes-backup.yaml
 #   kubectl create job --from=cronjob/shop-backup first-backup
 #
 # Each run replaces the file once the new one is complete. To keep older ones, and a copy outside the cluster, take snapshots of the
-# volume. Alert when `kube_cronjob_status_last_successful_time` is old. To restore, run this pod once with `restore` in place of `backup`.
+# volume. Alert when `kube_cronjob_status_last_successful_time` is old.
+#
+# After a total loss the runs fail, and leave the file as it is. kubernetes-restore-backup.yaml restores it.
+#
+# The runs also fail while the file is not this cluster's, as after a recovery. Take a snapshot of the volume, and then replace the file once:
+#
+#   kubectl create job --from=cronjob/shop-backup replace-backup --dry-run=client -o json |
+#     kubectl patch --local -f - -o json --type=json -p '[{"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": "--replace"}]' |
+#     kubectl create -f -
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

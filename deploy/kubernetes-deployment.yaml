@@ -1,15 +1,28 @@
 # Five copies of your HTTP program, each behind `funk proxy`, as a Deployment on Kubernetes 1.30 or later. An update starts each new pod
 # before it stops an old one. Nothing outlives the pods, so keep durable state in a database: see docs/operating/production.md.
 #
-# Name your program's image below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes,
-# but call the Secret `shop-certificates`. Then:
+# Build the image of funk as the head of kubernetes.yaml describes. Name it and your program's image below. Then:
 #
+#   funk ca init certs
+#   funk ca issue certs nodes --any-node
+#   funk ca issue certs backup --operator
+#   kubectl create secret generic shop-certificates --from-file=certs/ca.pem --from-file=certs/nodes.pem --from-file=certs/nodes.key
+#   kubectl create secret generic shop-operator --from-file=certs/ca.pem --from-file=certs/backup.pem --from-file=certs/backup.key
 #   funk routes --output funk.routes -- YOUR PROGRAM
 #   kubectl create configmap shop-routes --from-file=funk.routes
-#   kubectl create secret generic shop-store --from-literal=url=postgres://USER:PASSWORD@HOST/DATABASE
+#   kubectl create secret generic shop-store --from-literal=url='postgres://USER:PASSWORD@HOST/DATABASE?sslmode=verify-full' \
+#     --from-literal=owner="$(openssl rand -hex 8)"
 #   kubectl apply -f deploy/kubernetes-deployment.yaml
 #
-# Clients use http://shop. `kubectl port-forward deployment/shop 9090` shows the cluster at http://localhost:9090/console.
+# For a database with a private CA, mount the CA's certificate, and add `sslrootcert` to the URL: see docs/operating/postgresql.md.
+#
+# New pods with an empty database cannot tell a first installation from a total loss. They serve nothing until you have run one of these files:
+#
+# - kubernetes-init.yaml, at the first installation;
+# - kubernetes-restore.yaml or kubernetes-restore-backup.yaml, after a total loss.
+#
+# Keep certs/ca.key out of the cluster. Clients use http://shop.
+# `kubectl port-forward deployment/shop 9090` shows the cluster at http://localhost:9090/console.
 apiVersion: v1
 kind: Service
 metadata:
@@ -112,6 +125,12 @@ spec:
             - --join=shop-nodes:7401
             # This many new pods form a new cluster if they reach no other pod. Keep it above half of `replicas`, and not above all.
             - --bootstrap-expect=5
+            # A new cluster with an empty database serves nothing before `funk state init` or a restore.
+            - --await-restore
+            # A new cluster continues with the tables of an earlier one only if both have this name. A copy for staging gets another.
+            - --state-owner=$(NAMESPACE)/$(OWNER)
+            # For kubernetes-archive.yaml, uncomment this.
+            # - --feed=1024
             - --tag=zone=$(ZONE)
             - --data-dir=/data/node
             - --tls=/certificates
@@ -142,6 +161,15 @@ spec:
                 secretKeyRef:
                   name: shop-store
                   key: url
+            - name: OWNER
+              valueFrom:
+                secretKeyRef:
+                  name: shop-store
+                  key: owner
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
             # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:

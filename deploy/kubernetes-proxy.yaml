@@ -1,12 +1,22 @@
-# Three copies of your HTTP program, each behind `funk proxy`, as a StatefulSet on Kubernetes 1.30 or later. Name your program's image
-# below. Build the image of funk and create the Secret as the head of kubernetes.yaml describes, but call the Secret
-# `shop-certificates`. Then:
+# Three copies of your HTTP program, each behind `funk proxy`, as a StatefulSet on Kubernetes 1.30 or later. Build the image of funk as
+# the head of kubernetes.yaml describes. Name it and your program's image below. Then:
 #
+#   funk ca init certs
+#   funk ca issue certs nodes --any-node
+#   funk ca issue certs backup --operator
+#   kubectl create secret generic shop-certificates --from-file=certs/ca.pem --from-file=certs/nodes.pem --from-file=certs/nodes.key
+#   kubectl create secret generic shop-operator --from-file=certs/ca.pem --from-file=certs/backup.pem --from-file=certs/backup.key
 #   funk routes --output funk.routes -- YOUR PROGRAM
 #   kubectl create configmap shop-routes --from-file=funk.routes
 #   kubectl apply -f deploy/kubernetes-proxy.yaml
 #
-# Clients use http://shop. `kubectl port-forward shop-0 9090` shows the cluster at http://localhost:9090/console.
+# Pods with empty volumes cannot tell a first installation from a total loss. They serve nothing until you have run one of these files:
+#
+# - kubernetes-init.yaml, at the first installation;
+# - kubernetes-restore.yaml or kubernetes-restore-backup.yaml, after a total loss.
+#
+# Keep certs/ca.key out of the cluster. Clients use http://shop.
+# `kubectl port-forward shop-0 9090` shows the cluster at http://localhost:9090/console.
 apiVersion: v1
 kind: Service
 metadata:
@@ -104,11 +114,16 @@ spec:
             - --name=$(POD_NAME)
             - --listen=0.0.0.0:7401
             - --join=shop-nodes:7401
+            # This many pods with empty volumes form a new cluster if they reach no other pod. Keep it equal to `replicas`.
+            - --bootstrap-expect=3
+            # A new cluster serves nothing before `funk state init` or a restore. This has no effect on a cluster that has served.
+            - --await-restore
             - --tag=zone=$(ZONE)
             - --data-dir=/data/node
             # For --state=log, in MiB. Raise it together with the volume below.
             - --state-limit=3072
-            # For kubernetes-archive.yaml, add --feed=1024. With --state=log, also add 2Gi to the volume.
+            # For kubernetes-archive.yaml, uncomment this. With --state=log, also add 2Gi to the volume.
+            # - --feed=1024
             - --tls=/certificates
             # A node that leaves hands over its shards at once, but keeps voting while the quorum needs it, for up to three quarters of
             # this time. That covers the five minutes after which the cluster removes a dead voter. Normally it exits within seconds.
@@ -133,10 +148,6 @@ spec:
             # Longer than the program needs to warm up.
             - --prepare-timeout=10
           env:
-            # The number of pods that form the cluster. Set it to 0 once they have, and before a recovery at the latest
-            # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
-            - name: FUNK_BOOTSTRAP_EXPECT
-              value: "3"
             # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:

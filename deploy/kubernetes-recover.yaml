@@ -4,7 +4,6 @@
 #
 #   kubectl scale statefulset shop --replicas=0
 #   kubectl wait --for=delete pod --selector=app=shop --timeout=11m
-#   kubectl set env statefulset/shop FUNK_BOOTSTRAP_EXPECT=0      # in your manifest, too
 #   kubectl apply -f deploy/kubernetes-recover.yaml
 #   kubectl wait --for=jsonpath='{.status.phase}'=Succeeded pod/recover --timeout=10m
 #
@@ -13,6 +12,8 @@
 #   kubectl delete pod recover
 #   kubectl delete pvc data-shop-1 data-shop-2                    # all but the recovered one
 #   kubectl scale statefulset shop --replicas=3
+#
+# The recovered cluster is a new one, so its backup job needs the last command at the head of kubernetes-backup.yaml.
 #
 # The volume needs no room for a second copy of the entities. The old log is copied to /data/node.backup-STORE, and `kubectl logs recover`
 # says whether the entities were copied too. For a complete copy in any case, mount another volume at /spare and add `--backup-dir=/spare`.

@@ -4,7 +4,16 @@
 #   funk ca init certs
 #   funk ca issue certs nodes --any-node
 #   kubectl create secret generic funk-certificates --from-file=certs/ca.pem --from-file=certs/nodes.pem --from-file=certs/nodes.key
-#   kubectl apply -f deploy/kubernetes.yaml
+#
+# The pods form a new cluster only if they start while the ConfigMap `funk-bootstrap` exists. So pods that have lost their volumes serve
+# nothing. For the first installation, this command creates the ConfigMap, and deletes it when it ends:
+#
+#   (trap 'kubectl delete configmap funk-bootstrap' EXIT
+#    kubectl create configmap funk-bootstrap --from-literal=FUNK_BOOTSTRAP_EXPECT=3 &&
+#    kubectl apply -f deploy/kubernetes.yaml &&
+#    kubectl rollout status statefulset/funk)
+#
+# Updates need only `kubectl apply`. For a program with entities, see "After a total loss" in docs/operating/production.md.
 #
 # Keep certs/ca.key out of the cluster. All pods share one certificate, so to add a node, only raise `replicas`.
 # `kubectl port-forward funk-0 9090` shows a node's status at http://localhost:9090/status.
@@ -100,11 +109,12 @@ spec:
             - --shutdown-timeout=600
             # Longer than it takes to replace one pod, or shards are rebalanced in the middle of an update.
             - --rollout-timeout=180
+          envFrom:
+            # Exists only during the first installation.
+            - configMapRef:
+                name: funk-bootstrap
+                optional: true
           env:
-            # The number of pods that form the cluster. Set it to 0 once they have, and before a recovery at the latest
-            # (kubernetes-recover.yaml), or as many pods with empty volumes can form a second, empty cluster.
-            - name: FUNK_BOOTSTRAP_EXPECT
-              value: "3"
             # Spreads the voters. Empty unless Kubernetes copies this label from the machine to the pod: see docs/operating/production.md.
             - name: ZONE
               valueFrom:

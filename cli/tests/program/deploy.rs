@@ -1,4 +1,5 @@
 //! The files under `deploy/` start nodes with arguments that there are, and give them the time that they need to stop.
+//! `.ci/full total-loss` runs the manifests and their commands.
 
 use funk::Timing;
 
@@ -9,6 +10,10 @@ const SIDECAR: &str = include_str!("../../../deploy/kubernetes-proxy.yaml");
 const DEPLOYMENT: &str = include_str!("../../../deploy/kubernetes-deployment.yaml");
 const RECOVERY: &str = include_str!("../../../deploy/kubernetes-recover.yaml");
 const BACKUP: &str = include_str!("../../../deploy/kubernetes-backup.yaml");
+const INIT: &str = include_str!("../../../deploy/kubernetes-init.yaml");
+const RESTORE: &str = include_str!("../../../deploy/kubernetes-restore.yaml");
+const RESTORE_BACKUP: &str = include_str!("../../../deploy/kubernetes-restore-backup.yaml");
+const DRILL: &str = include_str!("../../../deploy/kubernetes-drill.yaml");
 const SYSTEMD: &str = include_str!("../../../deploy/funk.service");
 
 /// Fails if one of the arguments is unknown or has an impossible value: they are read before the help is asked for.
@@ -29,6 +34,7 @@ fn arguments_in<'a>(manifest: &'a str, subcommand: &'a str) -> Vec<&'a str> {
     let arguments = items.filter(|item| *item == subcommand || item.starts_with("--"));
     let arguments = arguments.map(|argument| match argument {
         "--name=$(POD_NAME)" => "--name=funk-0",
+        "--state-owner=$(NAMESPACE)/$(OWNER)" => "--state-owner=default/3f9c",
         argument => argument,
     });
     arguments.collect()
@@ -41,8 +47,12 @@ fn kubernetes_starts_nodes_with_arguments_that_they_take() {
 
 #[test]
 fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
-    for manifest in [SIDECAR, DEPLOYMENT] {
-        let arguments = arguments_in(manifest, "proxy");
+    // The Deployment gets its store from a Secret.
+    let database = "--state=postgres://shop@127.0.0.1/shop";
+    for (manifest, store) in [(SIDECAR, None), (DEPLOYMENT, Some(database))] {
+        let mut arguments = arguments_in(manifest, "proxy");
+        arguments.extend(store);
+        assert!(arguments.contains(&"--data-dir=/data/node"));
         are_taken(&arguments);
         // Unlike the help, this notices a missing flag. It would also look for the files and resolve the seeds, as `.ci/full deploy` does.
         let is_local = |flag: &&str| {
@@ -51,6 +61,7 @@ fn kubernetes_starts_the_sidecar_with_arguments_that_it_takes() {
                 .any(|part| flag.contains(part))
         };
         let mut check = vec!["config", "check", "--join=127.0.0.1:7401", "--key=none"];
+        check.push("--data-dir=node");
         check.extend(arguments[1..].iter().copied().filter(is_local));
         Scratch::new("deploy-sidecar").funk(&check).succeeds();
     }
@@ -83,11 +94,64 @@ fn the_archivers_have_valid_arguments_and_find_the_nodes() {
 }
 
 #[test]
-fn a_recovery_can_turn_bootstrapping_off() {
+fn a_recovery_has_valid_arguments() {
     are_taken(&arguments_in(RECOVERY, "recover"));
-    for file in [KUBERNETES, SIDECAR, SYSTEMD] {
-        // A flag would override the variable.
-        assert!(file.contains("FUNK_BOOTSTRAP_EXPECT") && !file.contains("--bootstrap-expect"));
+}
+
+#[test]
+fn the_jobs_for_an_empty_cluster_run_once_and_replace_nothing() {
+    for (manifest, subcommand, takes_over) in [
+        (INIT, "init", false),
+        (RESTORE, "restore", true),
+        (RESTORE_BACKUP, "restore", true),
+        (DRILL, "restore", false),
+    ] {
+        let lines = settings(manifest);
+        assert!(lines.contains(&"kind: Job") && lines.contains(&"restartPolicy: Never"));
+        let mut arguments = arguments_in(manifest, subcommand);
+        assert!(arguments.contains(&"--connect=shop-nodes:7401"));
+        assert!(!arguments.contains(&"--replace"));
+        assert_eq!(arguments.contains(&"--take-over"), takes_over);
+        arguments.insert(0, "state");
+        are_taken(&arguments);
+    }
+}
+
+/// The lines of a file without their indentation, apart from its comments.
+fn settings(file: &str) -> Vec<&str> {
+    let lines = file.lines().map(str::trim);
+    lines.filter(|line| !line.starts_with('#')).collect()
+}
+
+#[test]
+fn empty_proxies_await_a_restore() {
+    for manifest in [SIDECAR, DEPLOYMENT] {
+        assert!(arguments_in(manifest, "proxy").contains(&"--await-restore"));
+        // After a recovery, the other pods are then too few to form a second cluster.
+        assert_eq!(
+            numbers(manifest, "- --bootstrap-expect="),
+            numbers(manifest, "replicas: ")
+        );
+    }
+}
+
+#[test]
+fn empty_nodes_form_a_cluster_only_at_the_first_installation() {
+    for file in [KUBERNETES, SYSTEMD] {
+        let text = settings(file).concat().to_lowercase().replace('_', "-");
+        assert!(text.contains("--join") && !text.contains("bootstrap-expect"));
+    }
+    let mut words = SYSTEMD.split_whitespace();
+    words.find(|word| *word == "FUNK_BOOTSTRAP_EXPECT=3");
+    assert_eq!(words.next(), Some(">"));
+    let (file, unit) = (words.next().unwrap(), settings(SYSTEMD));
+    for line in [
+        format!("EnvironmentFile=-{file}"),
+        format!("ExecStartPost=+/bin/rm -f {file}"),
+        // With any other type, the file would be gone before the cluster has formed.
+        "Type=notify".to_owned(),
+    ] {
+        assert!(unit.contains(&line.as_str()), "{line}");
     }
 }
 
