@@ -21,6 +21,7 @@ use funk::{Cluster, NodeId, Request, ShardId};
 use futures_util::stream::unfold;
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use http::{HeaderName, StatusCode};
+use serde_json::Value;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use crate::internal::TOP_SERVICE;
@@ -165,8 +166,8 @@ async fn top(State(console): State<Arc<Console>>) -> Response {
             let answer = cluster
                 .call(request.service(TOP_SERVICE).idempotent())
                 .await;
-            let json = answer.map(|answer| answer.body);
-            (now(), json.map_err(|error| format!("{error}\n")))
+            let json = answer.map_err(|error| format!("{error}\n"));
+            (now(), json.and_then(|answer| without_keys(&answer.body)))
         }
     };
     let headers = [
@@ -177,6 +178,20 @@ async fn top(State(console): State<Arc<Console>>) -> Response {
         Ok(json) => (headers, json).into_response(),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, why).into_response(),
     }
+}
+
+/// An owner of an earlier release names the busiest keys, and this port has no login.
+fn without_keys(top: &[u8]) -> Result<Bytes, String> {
+    let mut top: Value = serde_json::from_slice(top).map_err(|error| format!("{error}\n"))?;
+    let entities = top.get_mut("keys").and_then(Value::as_array_mut);
+    for entity in entities
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_object_mut)
+    {
+        entity.retain(|name, _| !matches!(name.as_str(), "key" | "key_hex" | "hash"));
+    }
+    Ok(top.to_string().into())
 }
 
 async fn act(

@@ -260,9 +260,9 @@ async function draw_top() {
   byId('top').hidden = !top.kinds.length;
   byId('busiest').replaceChildren();
   for (const of of [...top.kinds, ...top.keys]) {
-    const key = of.key ?? (of.key_hex && `0x${of.key_hex}`) ?? of.hash;
-    const row = make('tr', key === undefined ? 'sum' : '', byId('busiest'));
-    const cells = [of.kind, key ?? 'all keys', of.requests, `${(of.lock_micros / 1e6).toFixed(3)} s`, of.rejections, of.written_bytes];
+    const is_sum = top.kinds.includes(of);
+    const row = make('tr', is_sum ? 'sum' : '', byId('busiest'));
+    const cells = [of.kind, is_sum ? 'all keys' : 'one key', of.requests, `${(of.lock_micros / 1e6).toFixed(3)} s`, of.rejections, of.written_bytes];
     for (const cell of cells) text(make('td', '', row), cell.toLocaleString('en'));
   }
   const missing = Object.keys(top.missing).join(', ');

@@ -34,7 +34,7 @@ pub trait Key: Send + Sync + 'static {
         Ok(self.of(request))
     }
 
-    /// Whether a key may be a credential, so that the console and the warning about overload show only its hash. That is the
+    /// Whether a key may be a credential, so that the log's warning about overload shows only its hash. That is the
     /// default, but not for [`path_segment`] and [`query()`], which access logs show anyway.
     fn may_be_secret(&self) -> bool {
         true

@@ -26,6 +26,16 @@ pub(super) enum Cause {
 }
 
 impl Cause {
+    /// The text of the condition. It names no key, because ports without a login show it.
+    fn condition(&self) -> String {
+        match self {
+            Self::BusyKey(_) => "one key is overloaded, so some of its requests are rejected with 503; this node's log names it".to_owned(),
+            Self::FrequentKey(_) => format!("{REASON}; most of them are for one key, which this node's log names"),
+            Self::Unknown => self.warning(),
+        }
+    }
+
+    /// The line in the log.
     fn warning(&self) -> String {
         match self {
             Self::BusyKey(key) => format!(
@@ -112,9 +122,8 @@ impl Report {
             old != cause && (*old == Cause::Unknown || now >= *at + RETENTION)
         };
         if self.is_overloaded() && self.published.as_ref().is_none_or(is_outdated) {
-            let warning = cause.warning();
-            tracing::warn!(%node, "{warning}");
-            cluster.set_condition(CONDITION, Effect::Warning, Some(warning));
+            tracing::warn!(%node, "{}", cause.warning());
+            cluster.set_condition(CONDITION, Effect::Warning, Some(cause.condition()));
             self.published = Some((cause.clone(), now));
         }
     }

@@ -1,4 +1,4 @@
-//! Gives the console the busiest entities. It has no login, so keys that may be secret are left out.
+//! Gives the console the busiest entities. It has no login, so their keys are left out (rule E33).
 
 use std::sync::Arc;
 
@@ -32,8 +32,9 @@ impl Extension for TopService {
                 () = guard.draining() => return Err("shards are moving; try again".into()),
                 top = client.top(&map, KEYS_PER_MEASURE) => top.map_err(|error| error.to_string())?,
             };
-            for secret in top.keys.iter_mut().filter(|key| key.hash.is_some()) {
-                (secret.entity.key, secret.entity.key_hex) = (None, None);
+            // A hash would confirm a guess of the key.
+            for busy in &mut top.keys {
+                (busy.entity.key, busy.entity.key_hex, busy.hash) = (None, None, None);
             }
             Ok(serde_json::to_vec(&top)
                 .expect("text and numbers always encode")

@@ -51,7 +51,7 @@ pub struct KeyActivity {
     /// Its kind and key, without the content.
     #[serde(flatten)]
     pub entity: Exported,
-    /// What warnings and the console show in place of the key, if keys may be secret.
+    /// What the log shows in place of the key, if keys may be secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
     /// The figures.

@@ -74,7 +74,7 @@ async fn shown(world: &World) -> [String; 2] {
 }
 
 #[test]
-fn q8_a_busy_key_loses_only_its_own_excess_and_is_named() {
+fn q8_a_busy_key_loses_only_its_own_excess_and_only_an_operator_sees_it() {
     simulate(async {
         let (world, _) = World::tapped().await;
         let node = serve(&world, key::path_segment(0));
@@ -105,14 +105,19 @@ fn q8_a_busy_key_loses_only_its_own_excess_and_is_named() {
         assert_eq!(hot.activity.requests as usize, busy.len() + snapshots.len());
         assert_eq!(hot.activity.rejections as usize, shed.len());
         assert_eq!(hot.activity.lock_micros as usize / 200_000, served.len());
-        for text in shown(&world).await {
-            assert!(text.contains("\"hot\""), "{text}");
+        assert_eq!(hot.entity.key.as_deref(), Some("hot"));
+        let [warnings, console] = shown(&world).await;
+        assert!(warnings.contains("one key is overloaded"), "{warnings}");
+        let rejections = format!("\"rejections\":{}", shed.len());
+        assert_eq!(console.matches(&rejections).count(), 2, "{console}");
+        for text in [warnings, console] {
+            assert!(!text.contains("hot"), "{text}");
         }
     });
 }
 
 #[test]
-fn only_an_operator_sees_a_key_that_may_be_secret() {
+fn only_an_operator_sees_the_hash_of_a_key_that_may_be_secret() {
     simulate(async {
         let (world, _) = World::tapped().await;
         offer(&serve(&world, key::header("x-user")), "/me/200", 50).await;
@@ -121,7 +126,7 @@ fn only_an_operator_sees_a_key_that_may_be_secret() {
         assert_eq!(hot.entity.key.as_deref(), Some("hot"));
         let hash = hot.hash.unwrap();
         for text in shown(&world).await {
-            assert!(text.contains(&hash) && !text.contains("hot"), "{text}");
+            assert!(!text.contains(&hash) && !text.contains("hot"), "{text}");
         }
     });
 }
