@@ -4,7 +4,6 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use axum::serve::ListenerExt;
 use funk::runtime::Environment;
 use funk::{Cluster, Ending, Event, Events, Notice, Signals};
 use funk_http::Sharded;
@@ -12,6 +11,7 @@ use tokio::net::TcpListener;
 
 use crate::App;
 use crate::internal::failure::{Failure, NOT_LEFT};
+use crate::internal::server::{Limits, Port};
 use crate::internal::web::{Web, listen};
 use crate::internal::{open_files, output, supervisor};
 use crate::settings::Settings;
@@ -35,6 +35,7 @@ impl App {
     /// | `FUNK_NODE_HTTP` | the address of the [probes](funk_http::health::routes) | 127.0.0.1, port 9080 + N |
     /// | `FUNK_NODE_HTTP_HOST` | host names that requests for probes may use | |
     /// | `FUNK_STATE` | `log`, or a PostgreSQL URL | `log` |
+    /// | `FUNK_STATE_OWNER` | a name by which a new cluster [takes over the database](funk_state::EntitiesBuilder::store_owner) of the one before | |
     /// | `FUNK_FEED` | how many MiB of changes the [feed](funk_state::feed) keeps | no feed |
     /// | `FUNK_AWAIT_RESTORE` | a new cluster serves no entity until a backup is restored | `false` |
     pub async fn run(self) -> ExitCode {
@@ -61,6 +62,9 @@ impl App {
         }
         if let Some(bytes) = settings.feed_bytes {
             self = self.entities(|entities| entities.feed(bytes));
+        }
+        if let Some(name) = &settings.store_owner {
+            self = self.entities(|entities| entities.store_owner(name));
         }
         if settings.awaits_restore {
             self = self.entities(|entities| entities.await_restore(true));
@@ -104,10 +108,12 @@ async fn serve(
     service: Sharded,
     timeout: Duration,
 ) -> io::Result<Option<Ending>> {
-    let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
-    let server = axum::serve(listener, service.into_make_service())
-        .with_graceful_shutdown(cluster.shutdown_signal()?)
-        .into_future();
+    let port = Port::new(listener, Limits::of_routes());
+    let shutdown = cluster.shutdown_signal()?;
+    let server = async {
+        port.serve_until(service, shutdown).await;
+        io::Result::Ok(())
+    };
     let mut signals = Signals::new()?;
     let second_signal = async {
         signals.next().await;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::serve::ListenerExt;
 use funk::{Cluster, Cordon, NodeId};
+use funk_cluster::internal::server::{Limits, Port};
 use funk_cluster::internal::web::listen;
 use funk_http::internal::{Stage, console};
 use tokio::sync::{Mutex, mpsc};
@@ -105,8 +105,7 @@ pub(crate) async fn run(options: &Options, host_port: &HostPort) -> Result<u8, F
     // In a task, so that the page and its buttons work while the cluster forms. The finished task keeps the load.
     let _load = tokio::spawn(start_load(options.clone(), callers));
     let routes = console(Arc::new(arena));
-    let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
-    tokio::spawn(async move { axum::serve(listener, routes).await });
+    tokio::spawn(Port::new(listener, Limits::of_console()).serve(routes));
     let fleet = Arc::new(Mutex::new(fleet));
     while let Some((node, act)) = asked.recv().await {
         let fleet = fleet.clone();

@@ -1,6 +1,6 @@
 //! No load costs a node its lease. The leases here are long, so that only the test's own load could make them expire.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use funk::transport::Transport;
 use funk::{Client, Cluster, NodeId, Request, Service, ServiceError, ServiceRequest, ShardId};
 use funk::{ShardGuard, Timing};
 use funk_harness::Signal;
-use funk_harness::http::rest;
+use funk_harness::http::{rest, send_raw};
 use funk_quic::{Authority, ClientPort, QuicConfig, QuicTransport};
 use futures_util::future::{join_all, select_ok};
 use tokio::runtime::Runtime;
@@ -50,6 +50,7 @@ async fn start(authority: &Authority) -> [(Cluster, ShardGuard); 2] {
         let node = Cluster::builder("busy", name).transport(transport);
         let node = node
             .service(Work)
+            .storage(funk::Storage::memory())
             .shards(2)
             .seeds(seeds)
             .bootstrap_expect(2);
@@ -127,14 +128,22 @@ fn a_burst_of_http_clients_beyond_the_open_files_is_rejected_and_leaves_the_leas
     let listener = upstream.block_on(tokio::net::TcpListener::bind(any_port()));
     let listener = listener.unwrap();
     let arguments = format!(
-        "--listen 127.0.0.1:0 --failover 3 --key path:0 --upstream http://{}",
+        "--listen 127.0.0.1:0 --node-http 127.0.0.1:0 --failover 3 --key path:0 --upstream http://{}",
         listener.local_addr().unwrap()
     );
     let program = axum::Router::new().fallback(async || "ok");
     upstream.spawn(async { axum::serve(listener, program).await });
     let limited = format!("ulimit -n {FILES} && exec \"$@\"");
     let (mut proxy, http) = scratch.proxy_by(&["sh", "-c", &limited, "sh"], &arguments);
+    let probes = proxy.address("serves_health");
     proxy.event("shards_gained");
+    // A monitoring agent that leaks its connections takes none of the clients' files, and gets each response.
+    let leak = |_| {
+        let mut agent = send_raw(&probes, "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        agent.read_exact(&mut [0]).unwrap();
+        agent
+    };
+    let _leaked: Vec<_> = (0..FILES).map(leak).collect();
     let connect = |_| TcpStream::connect(&http).unwrap();
     let request = |mut client: &TcpStream| {
         let request = b"GET /key HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";

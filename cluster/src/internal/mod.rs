@@ -6,5 +6,6 @@ pub mod failure;
 mod metrics;
 pub mod open_files;
 pub mod output;
+pub mod server;
 pub mod supervisor;
 pub mod web;

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 use axum::response::Redirect;
 use axum::routing::get;
-use axum::serve::ListenerExt;
 use funk::Cluster;
 use funk::runtime::Environment;
 use funk_config::internal::HostPort;
@@ -13,6 +12,7 @@ use tokio::net::TcpListener;
 use super::failure::{CANNOT_LISTEN, Failure};
 #[cfg(feature = "metrics")]
 use super::metrics::Metrics;
+use super::server::{Limits, Port};
 
 /// Publishes the URL of this node's console, so that an open page can switch to it when its own node fails.
 fn offer_console(cluster: Cluster, address: SocketAddr) {
@@ -78,13 +78,8 @@ impl Web {
             .metrics
             .map_or(routes, |metrics| metrics.routes(cluster, &hosts));
         let routes = routes.route("/", get(|| async { Redirect::temporary("/console") }));
-        cluster.spawn_supervised("the HTTP server for probes", async move {
-            let listener = self
-                .listener
-                .tap_io(|socket| drop(socket.set_nodelay(true)));
-            // It never returns: it retries after errors.
-            let _ = axum::serve(listener, routes).await;
-        });
+        let port = Port::new(self.listener, Limits::of_probes());
+        cluster.spawn_supervised("the HTTP server for probes", port.serve(routes));
         offer_console(cluster.clone(), self.address);
         self.address
     }

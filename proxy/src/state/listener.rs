@@ -14,7 +14,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 
 use super::fault::Fault;
@@ -29,6 +29,8 @@ use super::{tail, waits};
 
 /// How long a connection beyond the budget of files may take to send its request and get the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connection may wait for the head of a request. Common clients close their idle connections sooner, after at most 90 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(125);
 
 pub(super) async fn serve(urls: Arc<Urls>, mut listener: TcpListener, outside: Arc<Outside>) {
     urls.follow_clock_of(&outside.entities);
@@ -48,6 +50,8 @@ pub(super) async fn serve(urls: Arc<Urls>, mut listener: TcpListener, outside: A
                 respond(&urls, &outside, request, is_over_limit).map(Ok::<_, Infallible>)
             });
             let connection = http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(IDLE_TIMEOUT)
                 .keep_alive(!is_over_limit)
                 .serve_connection(TokioIo::new(stream), service);
             let environment = Environment::current();
@@ -69,6 +73,9 @@ async fn respond(
     is_over_limit: bool,
 ) -> Response {
     let (parts, body) = request.into_parts();
+    if let Some(confirmation) = urls.confirm(parts.uri.path()) {
+        return confirmation;
+    }
     let target = parts
         .uri
         .path_and_query()
