@@ -35,6 +35,7 @@ impl Gateway {
         // The owners protect the paths of their hooks.
         let routing = Routing::new(options.routing, options.deadline, Reserved::new([""; 0]));
         let mut routing = routing.map_err(StartError::Setting)?;
+        options.front.check_keys(&routing.routes)?;
         routing.placeholders = Some(Default::default());
         let front = Front::bind(options.front, Files::new(max_files), start_writer).await?;
         Ok(Self { front, routing })

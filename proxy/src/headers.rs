@@ -1,8 +1,16 @@
-//! The headers that belong to funk, and those that would change the path by which the program routes. No client may send either.
+//! The headers that belong to funk, and those by which a client could mislead the program. No client may send either.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use funk_http::{EPOCH, EXECUTED, OWNER, SHARD};
 use http::header::TRAILER;
 use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::routing::Routes;
+
+/// The log explains why a header is discarded, for this many different names.
+const MAX_EXPLAINED_NAMES: usize = 32;
 
 /// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job`, `call` or `hook`.
 pub(crate) const CALLER: HeaderName = HeaderName::from_static("funk-caller");
@@ -24,6 +32,7 @@ const RESERVED: &[&str] = &[
     "executed",
     "failure",
     "follow",
+    "follow-begun",
     "follow-kind",
     "follow-last",
     "follow-max-age",
@@ -47,6 +56,7 @@ const RESERVED: &[&str] = &[
     "step",
     "steps",
     "timer",
+    "token",
     "tries",
     "value",
 ];
@@ -83,7 +93,21 @@ fn is_reserved(name: &[u8]) -> bool {
         })
 }
 
-fn remove_if(fields: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+/// Whether the header says for whom, or how, an earlier proxy has received the request.
+pub(crate) fn is_forwarding(name: &[u8]) -> bool {
+    const PREFIX: &str = "x-forwarded-";
+    let prefix = name.get(..PREFIX.len());
+    is_spelling_of(name, "forwarded") || prefix.is_some_and(|prefix| is_spelling_of(prefix, PREFIX))
+}
+
+/// Whether the log has yet to explain why this header is discarded.
+pub(crate) fn needs_explanation(name: &HeaderName) -> bool {
+    static EXPLAINED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut explained = EXPLAINED.lock().unwrap_or_else(PoisonError::into_inner);
+    explained.len() < MAX_EXPLAINED_NAMES && explained.insert(name.to_string())
+}
+
+pub(crate) fn remove_if(fields: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
     let names: Vec<_> = fields
         .keys()
         .filter(|name| is_removed(name))
@@ -95,31 +119,57 @@ fn remove_if(fields: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
 }
 
 /// Decides which fields of a client reach the program.
-#[derive(Clone, Copy, Default)]
 pub(crate) struct RequestFilter {
-    /// `--drop-underscore-headers`.
-    pub(crate) drops_underscores: bool,
+    /// `--allow-headers`.
+    pub(crate) allowed: Vec<HeaderName>,
+    pub(crate) routes: Arc<Routes>,
 }
 
 impl RequestFilter {
-    fn drops(self, name: &[u8]) -> bool {
-        is_reserved(name)
-            || PATH_OVERRIDES
-                .iter()
-                .any(|known| is_spelling_of(name, known))
-            || (self.drops_underscores && name.contains(&b'_'))
+    /// Whether the program might take the header for another one, as it would `X_User` for the `X-User` of a gateway.
+    fn is_ambiguous(&self, name: &[u8]) -> bool {
+        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
+        let is_named = |own: &str| own.as_bytes().eq_ignore_ascii_case(name);
+        !name.iter().all(is_plain)
+            && !self.allowed.iter().any(|own| is_named(own.as_str()))
+            && !self.routes.key_headers().any(is_named)
     }
 
-    /// Filters the headers or the trailers of a request.
-    pub(crate) fn apply(self, fields: &mut HeaderMap) {
-        remove_if(fields, |name| self.drops(name.as_ref()));
+    fn drops_trailer(&self, name: &[u8]) -> bool {
+        is_forbidden(name) || self.is_ambiguous(name) || is_forwarding(name)
+    }
+
+    /// Filters the headers of a request. Only the proxy that receives it can judge its [forwarding headers](is_forwarding).
+    pub(crate) fn apply(&self, headers: &mut HeaderMap) {
+        remove_if(headers, |name| {
+            if is_forbidden(name.as_ref()) {
+                return true;
+            }
+            let is_ambiguous = self.is_ambiguous(name.as_ref());
+            if is_ambiguous && needs_explanation(name) {
+                tracing::warn!(
+                    "discarding the request header {name}, because many servers take its punctuation for `-`; if your program \
+                     needs it, add `--allow-headers {name}` to all proxies"
+                );
+            }
+            is_ambiguous
+        });
         // Some HTTP/1 servers merge trailers into the headers. Only announced trailers are sent to them.
-        let lines = fields.get_all(TRAILER).iter();
+        let lines = headers.get_all(TRAILER).iter();
         let mut announced = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b','));
-        if announced.any(|name| self.drops(name.trim_ascii())) {
-            fields.remove(TRAILER);
+        if announced.any(|name| self.drops_trailer(name.trim_ascii())) {
+            headers.remove(TRAILER);
         }
     }
+
+    pub(crate) fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
+        remove_if(trailers, |name| self.drops_trailer(name.as_ref()));
+    }
+}
+
+fn is_forbidden(name: &[u8]) -> bool {
+    let mut overrides = PATH_OVERRIDES.iter();
+    is_reserved(name) || overrides.any(|known| is_spelling_of(name, known))
 }
 
 /// Removes the program's versions of the headers that clients get from funk. [`hide_in_head`] could not tell them apart.

@@ -69,7 +69,8 @@ impl Options {
             self.state.verify(self.client.host())?;
         }
         let routing = Routing::new(self.routing, self.deadline, Reserved::new([""; 0]));
-        routing.map(drop).map_err(StartError::Setting)
+        let routing = routing.map_err(StartError::Setting)?;
+        self.front.check_keys(&routing.routes)
     }
 }
 
@@ -125,9 +126,6 @@ impl Proxy {
         max_files: Option<u64>,
         start_writer: StartWriter,
     ) -> Result<(Self, ProxyService), StartError> {
-        let files = Files::new(max_files);
-        let client = Client::new(options.client, files.clone())?;
-        let front = Front::bind(options.front, files.clone(), start_writer).await?;
         let hooks = [
             &options.acquire,
             &options.release,
@@ -142,6 +140,10 @@ impl Proxy {
         let reserved = Reserved::new(reserved.map(|hook| client::hook_path(hook)));
         let routing = Routing::new(options.routing, options.deadline, reserved.clone());
         let routing = routing.map_err(StartError::Setting)?;
+        options.front.check_keys(&routing.routes)?;
+        let files = Files::new(max_files);
+        let client = Client::new(options.client, routing.filter.clone(), files.clone())?;
+        let front = Front::bind(options.front, files.clone(), start_writer).await?;
         let acquired = Acquired::new(options.acquire.clone());
         let upstream = Upstream::new(client.clone(), acquired, reserved);
         let (state, state_listener) = State::new(

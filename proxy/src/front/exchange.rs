@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 use funk_http::internal::proxy::{is_grpc, remove_hops};
+use funk_http::internal::set_waiting;
 use funk_http::{Body, BoxError};
 use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -20,7 +21,7 @@ use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use super::access_log::Entry;
 use super::head::{self, Forwarded, Rejection};
 use super::interim::Interims;
-use super::stall::{Responding, Upload, set_waiting};
+use super::stall::{Responding, Upload};
 use super::{Handler, Settings};
 use crate::headers::{hide_in_head, hide_in_trailers};
 
@@ -53,10 +54,11 @@ impl Peer {
         rejection: Option<Rejection>,
     ) -> Self {
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let (is_encrypted, replace) = (settings.tls.is_some(), settings.replace_forwarded);
+        let mut trusted = settings.trusted_proxies.iter();
+        let is_trusted = trusted.any(|network| network.contains(address.ip()));
         Self {
             address,
-            forwarded: Forwarded::new(address.ip(), is_encrypted, replace),
+            forwarded: Forwarded::new(address.ip(), settings.tls.is_some(), is_trusted),
             settings,
             rejection,
             is_http10: AtomicBool::new(false),
@@ -210,7 +212,7 @@ pub(super) struct Outgoing {
 impl Outgoing {
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.rest.is_empty() {
-            set_waiting(false);
+            set_waiting(None);
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) if frame.is_data() => {
                     self.rest = frame.into_data().unwrap_or_default()
@@ -218,7 +220,7 @@ impl Outgoing {
                 other => return Poll::Ready(other),
             }
         }
-        set_waiting(true);
+        set_waiting(Some(self.rest.len()));
         let piece = self.rest.split_to(self.rest.len().min(PIECE_BYTES));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }

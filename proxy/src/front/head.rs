@@ -16,6 +16,8 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
 };
 
+use crate::headers::{is_forwarding, needs_explanation, remove_if};
+
 /// Why the proxy responds to a request itself.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Rejection(StatusCode, &'static str);
@@ -45,26 +47,32 @@ impl Rejection {
 pub(super) struct Forwarded {
     client: HeaderValue,
     scheme: HeaderValue,
-    /// `--replace-forwarded`.
-    replace: bool,
+    /// Whether the client is one of `--trusted-proxies`.
+    is_trusted: bool,
 }
 
 impl Forwarded {
-    pub(super) fn new(client: IpAddr, is_encrypted: bool, replace: bool) -> Self {
+    pub(super) fn new(client: IpAddr, is_encrypted: bool, is_trusted: bool) -> Self {
         Self {
             client: HeaderValue::try_from(client.to_string()).expect("an address is ASCII"),
             scheme: HeaderValue::from_static(if is_encrypted { "https" } else { "http" }),
-            replace,
+            is_trusted,
         }
     }
 
     fn add_to(&self, headers: &mut HeaderMap, version: Version) {
-        if self.replace {
-            let is_claim = |name: &&HeaderName| {
-                *name == FORWARDED || name.as_str().replace('_', "-").starts_with("x-forwarded-")
-            };
-            let claims: Vec<_> = headers.keys().filter(is_claim).cloned().collect();
-            claims.iter().for_each(|name| drop(headers.remove(name)));
+        if !self.is_trusted {
+            remove_if(headers, |name| {
+                let is_claim = is_forwarding(name.as_ref());
+                if is_claim && needs_explanation(name) {
+                    let client = self.client.to_str().unwrap_or_default();
+                    tracing::warn!(
+                        "discarding the request header {name} from {client}, because any client could set it; if that is your \
+                         load balancer, name it with --trusted-proxies"
+                    );
+                }
+                is_claim
+            });
         }
         // For these four. It fails only if the map is full, which the limit on lines prevents.
         let _ = headers.try_reserve(4);
@@ -260,7 +268,7 @@ mod tests {
     const H2: Version = Version::HTTP_2;
 
     /// Normalises "METHOD target|name: value|...", and returns it in that form with sorted headers, or the status.
-    fn normalised(version: Version, text: &str, replace: bool) -> Result<String, u16> {
+    fn normalised(version: Version, text: &str, is_trusted: bool) -> Result<String, u16> {
         let mut lines = text.split('|');
         let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
         let mut request = Request::builder()
@@ -271,7 +279,7 @@ mod tests {
             request = request.header(name, value);
         }
         let mut request = request.body(()).unwrap();
-        let forwarded = Forwarded::new([127, 0, 0, 1].into(), false, replace);
+        let forwarded = Forwarded::new([127, 0, 0, 1].into(), false, is_trusted);
         normalise(&mut request, &forwarded).map_err(|rejection| rejection.0.as_u16())?;
         let headers = request.headers().iter();
         let mut lines: Vec<_> = headers
@@ -388,16 +396,16 @@ mod tests {
     }
 
     #[test]
-    fn what_earlier_proxies_recorded_is_kept_unless_it_is_to_be_replaced() {
+    fn what_earlier_proxies_recorded_is_kept_only_from_a_trusted_peer() {
         let request = "GET /|host: a|x-forwarded-for: 192.0.2.1|x-forwarded-for: 192.0.2.2|x-forwarded-proto: https|\
                        x-forwarded-host: b|forwarded: for=c|x_forwarded_for: d|connection: X-Forwarded-For, x-forwarded-proto";
         assert_eq!(
-            normalised(H11, request, false).unwrap(),
+            normalised(H11, request, true).unwrap(),
             "GET /|forwarded: for=c|host: a|via: 1.1 funk|x-forwarded-for: 192.0.2.1, 192.0.2.2, 127.0.0.1|\
              x-forwarded-host: b|x-forwarded-proto: https|x_forwarded_for: d|"
         );
         assert_eq!(
-            normalised(H11, request, true).unwrap(),
+            normalised(H11, request, false).unwrap(),
             "GET /|host: a|via: 1.1 funk|x-forwarded-for: 127.0.0.1|x-forwarded-host: a|x-forwarded-proto: http|"
         );
     }

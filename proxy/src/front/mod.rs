@@ -8,6 +8,7 @@ mod interim;
 mod socket;
 mod stall;
 mod tls;
+mod trust;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -27,10 +28,13 @@ use tokio::sync::watch;
 
 use crate::error::StartError;
 use crate::files::Files;
+use crate::headers::is_forwarding;
+use crate::routing::Routes;
 use crate::throttle::Throttle;
 use access_log::AccessLog;
 pub use access_log::{LineQueue, StartWriter};
 use tls::Tls;
+use trust::Network;
 
 /// Backoff after the system failed to accept a connection.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -55,8 +59,12 @@ pub(crate) struct FrontArgs {
     /// after its response, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "65", value_parser = timeout)]
     client_timeout: Duration,
-    /// Discard the Forwarded and X-Forwarded-* headers of clients; use this unless a load balancer in front sets them
-    #[arg(long)]
+    /// Addresses or ranges of the load balancers in front, such as 10.0.0.0/8. The Forwarded and X-Forwarded-* headers of all other
+    /// clients are discarded. Can be repeated
+    #[arg(long, value_name = "RANGE", value_parser = Network::parse, value_delimiter = ',')]
+    trusted_proxies: Vec<Network>,
+    /// Has no effect: this is the default
+    #[arg(long, hide = true, conflicts_with = "trusted_proxies")]
     replace_forwarded: bool,
     /// Append one line of JSON for each request to this file, or to standard output with `-`
     #[arg(long, value_name = "FILE")]
@@ -64,6 +72,17 @@ pub(crate) struct FrontArgs {
 }
 
 impl FrontArgs {
+    /// Rejects a key in a header that is discarded.
+    pub(crate) fn check_keys(&self, routes: &Routes) -> Result<(), StartError> {
+        let mut names = routes.key_headers();
+        match names.find(|name| is_forwarding(name.as_bytes())) {
+            Some(name) if self.trusted_proxies.is_empty() => Err(StartError::Setting(format!(
+                "the key header:{name} is discarded, because any client could set it; name the load balancers that do with --trusted-proxies"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn verify(&self) -> Result<(), StartError> {
         if let Some((certificate, key)) = self.http_cert.clone().zip(self.http_key.clone()) {
             Tls::load(certificate, key)?;
@@ -101,7 +120,7 @@ pub(crate) trait Handler: Clone + Send + Sync + 'static {
 struct Settings {
     tls: Option<Tls>,
     client_timeout: Duration,
-    replace_forwarded: bool,
+    trusted_proxies: Vec<Network>,
     access_log: Option<AccessLog>,
 }
 
@@ -135,7 +154,7 @@ impl Front {
         let settings = Settings {
             tls: tls.transpose()?,
             client_timeout: arguments.client_timeout,
-            replace_forwarded: arguments.replace_forwarded,
+            trusted_proxies: arguments.trusted_proxies,
             access_log: arguments.access_log.map(open_log).transpose()?,
         };
         let (listener, address) = listen("--http", &arguments.http).await?;

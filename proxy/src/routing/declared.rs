@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 
 use bytes::Bytes;
+use funk::internal::text;
 use funk_http::{Body, BoxError};
+use funk_quic::internal::files::read_limited;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -72,17 +72,12 @@ impl DeclaredRoutes {
 
     /// Reads a file with one route on each line. Lines that begin with `#` are comments.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let mut text = String::new();
-        let read = File::open(path)
-            .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_string(&mut text));
-        let lines = text.lines().map(str::trim);
-        let routes = match read {
-            Ok(..=MAX_BYTES) => {
-                Self::parse(lines.filter(|line| !line.is_empty() && !line.starts_with('#')))
-            }
-            Ok(_) => Err(format!("it has more than {MAX_BYTES} bytes")),
-            Err(error) => Err(error.to_string()),
-        };
+        let bytes = read_limited(path, MAX_BYTES as u64).map_err(|error| error.to_string());
+        let routes = bytes.and_then(|bytes| {
+            let text = text::decode(&bytes).map_err(|error| error.to_string())?;
+            let lines = text.lines().map(str::trim);
+            Self::parse(lines.filter(|line| !line.is_empty() && !line.starts_with('#')))
+        });
         routes.map_err(|why| format!("cannot use the routes in {}: {why}", path.display()))
     }
 

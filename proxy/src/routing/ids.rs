@@ -1,10 +1,8 @@
 //! `--wrap-id`: keys that the program chooses, such as session ids.
 //!
 //! The program picks an id after the request was routed, so the id cannot decide the shard. Instead a request without an id gets a
-//! random token as its key. Clients receive the id as `funk.TOKEN.ID`, are routed by the token when they send that back, and the
-//! program sees only `ID`. All of it happens on the node that receives the request, and nothing is stored.
-//!
-//! The token is not signed. A client that changes it reaches another key, as it could by sending any other id.
+//! random key. Clients receive the id in [a wrapper](super::wrapper) with that key, and are routed by it when they send the id back.
+//! The program sees only the id. All of it happens on the node that receives the request, and nothing is stored.
 
 use std::fmt;
 use std::ops::Range;
@@ -23,12 +21,9 @@ use http_body_util::{BodyExt, Limited};
 use rand::RngExt;
 
 use super::key::KeyIn;
+use super::wrapper::{PREFIX, Wrapper, key_of};
 
-const PREFIX: &[u8] = b"funk.";
-/// A token is 128 random bits in hexadecimal.
-const TOKEN_BYTES: usize = 32;
-const WRAPPER_BYTES: usize = PREFIX.len() + TOKEN_BYTES + 1;
-/// How many tokens are tried for one whose shard this node owns. It may own none.
+/// How many keys are tried for one whose shard this node owns. It may own none.
 const MAX_LOCAL_ATTEMPTS: usize = 1 << 12;
 /// The response to a Socket.IO handshake has about 100 bytes.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
@@ -69,13 +64,16 @@ impl IdIn {
     }
 
     /// Unwraps every id in the request, and returns the first.
-    fn unwrap(&self, request: &mut Parts) -> Option<Received> {
+    fn unwrap(&self, wrapper: &Wrapper, request: &mut Parts) -> Option<Received> {
         let mut first = None;
         let mut unwrap = |value: &[u8]| {
-            let received = Received::parse(value);
-            let id = received.id.clone();
-            first.get_or_insert(received);
-            id
+            let (key, id) = wrapper.unwrap(&self.to_string(), value).unzip();
+            let id = id.unwrap_or(value);
+            first.get_or_insert_with(|| Received {
+                key: key.map(Bytes::copy_from_slice),
+                id: id.to_vec(),
+            });
+            id.to_vec()
         };
         match self {
             Self::Header(name) => rewrite_lines(&mut request.headers, name, &mut unwrap),
@@ -102,48 +100,27 @@ impl IdIn {
 
 /// An id as a client sent it.
 struct Received {
-    /// `None`: the id is not wrapped.
-    token: Option<Bytes>,
+    /// The key in its wrapper. `None`: it has no valid one.
+    key: Option<Bytes>,
     id: Vec<u8>,
-}
-
-impl Received {
-    fn parse(value: &[u8]) -> Self {
-        if let Some((token, rest)) = value
-            .strip_prefix(PREFIX)
-            .and_then(|rest| rest.split_at_checked(TOKEN_BYTES))
-            && token
-                .iter()
-                .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-            && let [b'.', id @ ..] = rest
-            && !id.is_empty()
-        {
-            return Self {
-                token: Some(Bytes::copy_from_slice(token)),
-                id: id.to_vec(),
-            };
-        }
-        Self {
-            token: None,
-            id: value.to_vec(),
-        }
-    }
 }
 
 /// The ids of one request, and the key that follows from them.
 pub(super) struct Ids<'a> {
     cluster: &'a Cluster,
+    wrapper: &'a Wrapper,
     received: Vec<(&'a IdIn, Option<Received>)>,
     key: Option<Bytes>,
-    /// The id whose token is the key.
+    /// The id whose wrapper has the key, or will have it.
     routed_by: Option<&'a IdIn>,
     is_handshake: bool,
 }
 
 impl<'a> Ids<'a> {
-    /// Unwraps the ids, also on routes with another key: the program never sees a wrapper. `key` is what was found at `place`.
+    /// Unwraps the ids, also on routes with another key: the program never sees a valid wrapper. `key` is what was found at `place`.
     pub(super) fn unwrap(
         places: &'a [IdIn],
+        wrapper: &'a Wrapper,
         request: &mut Parts,
         place: &KeyIn,
         key: Option<Bytes>,
@@ -151,26 +128,21 @@ impl<'a> Ids<'a> {
     ) -> Self {
         let mut ids = Self {
             cluster,
+            wrapper,
             received: Vec::new(),
             key,
             routed_by: None,
             is_handshake: false,
         };
         for id in places {
-            let received = id.unwrap(request);
+            let received = id.unwrap(wrapper, request);
             if id.is(place) {
-                // An id without a wrapper stays its own key, as it was before the flag was set.
-                let token = match &ids.key {
-                    Some(_) => received
-                        .as_ref()
-                        .and_then(|received| received.token.clone()),
-                    None => ids
-                        .tokens()
-                        .next()
-                        .map(|token| Bytes::copy_from_slice(&token)),
-                };
-                if token.is_some() {
-                    (ids.key, ids.routed_by) = (token, Some(id));
+                let wrapped = received.as_ref().and_then(|received| received.key.clone());
+                // An id without a wrapper stays its own key, as it was before the flag was set. It must not name a key of the proxy's.
+                let is_own_key = |id: &Bytes| !id.starts_with(PREFIX.as_bytes());
+                if wrapped.is_some() || !ids.key.as_ref().is_some_and(is_own_key) {
+                    ids.key = wrapped.or_else(|| ids.new_keys().next());
+                    ids.routed_by = Some(id);
                 }
             }
             if *id == IdIn::SocketIo && received.is_none() && is_polling(request) {
@@ -193,8 +165,8 @@ impl<'a> Ids<'a> {
         timeout: Duration,
     ) -> Result<Response<Body>, Failure> {
         for (place, received) in &self.received {
-            let wrap = |id: &[u8]| match self.token_for(id, place, received.as_ref()) {
-                Some(token) => [PREFIX, &token, b".", id].concat(),
+            let wrap = |id: &[u8]| match self.key_for(id, place, received.as_ref()) {
+                Some(key) => self.wrapper.wrap(&place.to_string(), &key, id),
                 None => id.to_vec(),
             };
             match place {
@@ -218,8 +190,8 @@ impl<'a> Ids<'a> {
         Ok(response)
     }
 
-    /// The token that leads back to the copy of the program that has sent `id`. `None`: the id stays as it is.
-    fn token_for(&self, id: &[u8], place: &IdIn, received: Option<&Received>) -> Option<Bytes> {
+    /// The key that leads back to the copy of the program that has sent `id`. `None`: the id stays as it is.
+    fn key_for(&self, id: &[u8], place: &IdIn, received: Option<&Received>) -> Option<Bytes> {
         // An empty value deletes a cookie.
         if id.is_empty() {
             return None;
@@ -229,34 +201,28 @@ impl<'a> Ids<'a> {
             return self.key();
         }
         if let Some(received) = received.filter(|received| received.id == id) {
-            return received.token.clone();
+            return received.key.clone();
         }
         // Not the request's key itself, which other clients may share.
-        let shard_of = |token: &[u8]| self.cluster.shard_of(token);
-        let token = match &self.key {
+        let shard_of = |key: &[u8]| self.cluster.shard_of(key);
+        match &self.key {
             Some(key) => {
                 let shard = shard_of(key)?;
-                self.tokens().find(|token| shard_of(token) == Some(shard))
+                self.new_keys().find(|key| shard_of(key) == Some(shard))
             }
             None => {
-                let is_local = |token: &[u8]| {
-                    shard_of(token).is_some_and(|shard| self.cluster.guard(shard).is_some())
+                let is_local = |key: &Bytes| {
+                    shard_of(key).is_some_and(|shard| self.cluster.guard(shard).is_some())
                 };
-                self.tokens()
-                    .take(MAX_LOCAL_ATTEMPTS)
-                    .find(|token| is_local(token))
+                self.new_keys().take(MAX_LOCAL_ATTEMPTS).find(is_local)
             }
-        };
-        token.map(|token| Bytes::copy_from_slice(&token))
+        }
     }
 
-    /// Endless unguessable tokens.
-    fn tokens(&self) -> impl Iterator<Item = [u8; TOKEN_BYTES]> + use<> {
+    /// Endless unguessable keys.
+    fn new_keys(&self) -> impl Iterator<Item = Bytes> + use<> {
         let mut rng = self.cluster.environment().rng();
-        std::iter::repeat_with(move || {
-            let bits: u128 = rng.random();
-            std::array::from_fn(|at| b"0123456789abcdef"[(bits >> (4 * at)) as usize & 15])
-        })
+        std::iter::repeat_with(move || key_of(rng.random()))
     }
 }
 
@@ -338,7 +304,7 @@ fn rewrite_pairs(
     count: usize,
     mut rewrite: impl FnMut(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
-    let mut rewritten = Vec::with_capacity(line.len() + WRAPPER_BYTES);
+    let mut rewritten = Vec::with_capacity(line.len());
     for (at, pair) in line.split(|&byte| byte == separator).enumerate() {
         match value_in(pair, name).filter(|_| at < count) {
             Some(value) => {

@@ -7,6 +7,7 @@ mod key;
 pub(crate) mod keyless;
 pub(crate) mod kinds;
 mod routes;
+mod wrapper;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use funk_http::internal::proxy::{Chosen, Failure, Flavor, Interim};
 use funk_http::key::Ambiguous;
 use funk_http::{Body, Sharded};
 use http::request::Parts;
-use http::{Response, StatusCode};
+use http::{HeaderName, Response, StatusCode};
 
 use crate::front::Handler;
 use crate::headers::RequestFilter;
@@ -30,6 +31,7 @@ use json::JsonReader;
 use key::KeyIn;
 use routes::Route;
 pub(crate) use routes::{Delivery, Routes};
+use wrapper::{MISSING_SECRET, Wrapper};
 
 /// How often the file of `--await-routes` is looked for.
 const AWAIT_INTERVAL: Duration = Duration::from_millis(10);
@@ -56,6 +58,13 @@ pub(crate) struct RoutingArgs {
     /// with a prefix that leads back to the same shard. Can be repeated
     #[arg(long, value_name = "WHERE", value_parser = ids::parse, value_delimiter = ',')]
     wrap_id: Vec<IdIn>,
+    /// File with the secret that signs the ids of --wrap-id, the same for all proxies. Further lines are secrets that are only accepted
+    #[arg(long, value_name = "FILE", requires = "wrap_id")]
+    wrap_id_secret: Option<PathBuf>,
+    /// Request headers that reach the program although their names have `_` or other punctuation, such as api_key. Others are
+    /// discarded, because many servers take X_User for X-User
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    allow_headers: Vec<HeaderName>,
 }
 
 /// The checked arguments.
@@ -64,6 +73,8 @@ pub(crate) struct Routing {
     /// The file of `--await-routes`.
     awaited: Option<PathBuf>,
     ids: Vec<IdIn>,
+    wrapper: Wrapper,
+    pub(crate) filter: Arc<RequestFilter>,
     reserved: Reserved,
     json: JsonReader,
     /// Only a gateway has them.
@@ -94,12 +105,24 @@ impl Routing {
                 ids.push(id);
             }
         }
+        let wrapper = match arguments.wrap_id_secret {
+            Some(file) => Wrapper::load(&file)?,
+            None if ids.is_empty() => Wrapper::default(),
+            None => return Err(MISSING_SECRET.to_owned()),
+        };
         // A wrapped id is a session's.
         if !ids.is_empty() || routes.keys().any(KeyIn::may_be_secret) {
             funk_state::internal::blob::redact_keys();
         }
+        let routes = Arc::new(routes);
+        let filter = RequestFilter {
+            allowed: arguments.allow_headers,
+            routes: routes.clone(),
+        };
         Ok(Self {
-            routes: Arc::new(routes),
+            routes,
+            wrapper,
+            filter: Arc::new(filter),
             awaited,
             ids,
             reserved,
@@ -213,10 +236,17 @@ impl Routed {
             (key, body) = Box::pin(read).await?;
             deadline = deadline.saturating_sub(environment.now().since(start));
         }
-        let ids = Ids::unwrap(&routing.ids, head, place, key, &self.cluster);
+        let ids = Ids::unwrap(
+            &routing.ids,
+            &routing.wrapper,
+            head,
+            place,
+            key,
+            &self.cluster,
+        );
         let key = ids.key();
         // The owner does this too, unless it is of an earlier release.
-        RequestFilter::default().apply(&mut head.headers);
+        routing.filter.apply(&mut head.headers);
         if key.is_some() {
             routing.routes.announce_kind(head);
         }

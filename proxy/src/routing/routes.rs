@@ -180,6 +180,14 @@ impl Routes {
             .chain([&self.key])
     }
 
+    /// The names of the headers that are keys.
+    pub(crate) fn key_headers(&self) -> impl Iterator<Item = &str> {
+        self.keys().filter_map(|key| match key {
+            KeyIn::Head(text, _) => text.strip_prefix("header:"),
+            _ => None,
+        })
+    }
+
     pub(crate) fn kinds(&self) -> Vec<String> {
         let all = self
             .explicit

@@ -110,7 +110,11 @@ fn assert_has(text: &str, parts: &[&str]) {
 #[test]
 fn messages_are_translated_as_a_gateway_must() {
     let scratch = Scratch::new("proxy-gateway");
-    let (proxy, closed) = start(&scratch, &[], "--upstream-keep-alive 600");
+    let (proxy, closed) = start(
+        &scratch,
+        &[],
+        "--upstream-keep-alive 600 --trusted-proxies 192.0.2.9,127.0.0.0/8",
+    );
     the_program_learns_where_a_request_came_from(&proxy);
     unusual_targets_pass_or_are_rejected(&proxy);
     interim_responses_precede_their_own_final_response(&proxy);

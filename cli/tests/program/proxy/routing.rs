@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::message;
 use crate::common::{Node, Scratch};
 
-const ARGUMENTS: [&str; 14] = [
+const ARGUMENTS: [&str; 15] = [
     "--key=cookie:session",
     "--route=/carts key=path:1",
     "--route=/search key=query:id,/users key=header:x-user",
@@ -23,6 +23,7 @@ const ARGUMENTS: [&str; 14] = [
     "--route=/orders/quick deadline=0.2",
     "--route=/carts/*/hang deadline=0.2",
     "--route=/local key=none",
+    "--route=/tenants key=header:tenant_id",
     "--route=/mcp key=header:x-id",
     "--route=/socket.io key=query:sid",
     "--wrap-id=cookie:session,header:X-Id",
@@ -82,6 +83,8 @@ impl Shop {
             .build()
             .unwrap();
         let fleet = Fleet::new(&scratch, 3, None).shards(32);
+        let secret = scratch.join("wrap-id.secret");
+        funk_quic::internal::files::replace(secret.as_ref(), &"s".repeat(32)).unwrap();
         let (mut nodes, mut http) = (Vec::new(), Vec::new());
         for (at, name) in ["n1", "n2", "n3"].into_iter().enumerate() {
             let listener = programs.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -90,7 +93,10 @@ impl Shop {
                 axum::serve(listener, Router::new().fallback(program).with_state(name))
                     .into_future(),
             );
-            let own = format!("proxy --json {} --upstream {upstream}", fleet.flags(at));
+            let own = format!(
+                "proxy --json {} --upstream {upstream} --wrap-id-secret {secret}",
+                fleet.flags(at)
+            );
             let mut node = scratch.start(&[], &Vec::from_iter(own.split(' ').chain(ARGUMENTS)));
             http.push(node.address("serves_http"));
             nodes.push(node);
@@ -287,6 +293,14 @@ fn clients_cannot_set_the_headers_of_the_proxy(shop: &Shop) {
             assert_eq!(reply.seen("funk-keys"), ["kept"]);
         }
     }
+    // The owner keeps what the receiving proxy has recorded, and the header that is a key.
+    for proxy in 0..3 {
+        let request = "/tenants\ntenant_id: 7\nx_user: forged\nx-forwarded-for: forged";
+        let reply = shop.send(proxy, request);
+        assert!(!reply.body.contains("forged"), "{reply:?}");
+        let seen = ["tenant_id", "x-forwarded-for"].map(|name| reply.seen(name));
+        assert_eq!(seen, [["7"], ["127.0.0.1"]]);
+    }
 }
 
 fn bodies_with_a_key_are_limited(shop: &Shop) {
@@ -332,7 +346,15 @@ fn ids_that_the_program_chooses_lead_back_to_it() {
         ids_are_wrapped_on_every_route(&shop, proxy);
         the_sid_of_socket_io_is_wrapped_in_the_handshake(&shop, proxy);
     }
-    wrappers_are_not_trusted(&shop);
+    a_key_is_reached_only_with_its_own_id(&shop);
+}
+
+/// Turns `funk.TOKEN.SIGNATURE.ID` into `funk.TOKEN.ID`.
+fn without_signature(text: &str) -> String {
+    match Vec::from_iter(text.splitn(4, '.'))[..] {
+        [prefix, token, _, id] => format!("{prefix}.{token}.{id}"),
+        _ => text.to_owned(),
+    }
 }
 
 fn a_cookie_keeps_its_key_until_it_is_deleted(shop: &Shop, proxy: usize) {
@@ -344,8 +366,12 @@ fn a_cookie_keeps_its_key_until_it_is_deleted(shop: &Shop, proxy: usize) {
         ),
     );
     let key = first.seen("funk-key")[0];
-    let wrapped = format!("session=funk.{key}.s%3Aa.b{attributes}");
-    assert_eq!(values(&first.head, "set-cookie"), [&wrapped, "sessions=1"]);
+    let cookies = values(&first.head, "set-cookie").into_iter();
+    let wrapped = format!("session={key}.s%3Aa.b{attributes}");
+    assert_eq!(
+        Vec::from_iter(cookies.map(without_signature)),
+        [&wrapped, "sessions=1"]
+    );
 
     let login = shop.send_to_all(&format!(
         "/login\n{}; a=b\nx-reply-set-cookie: session=\"new\"",
@@ -353,8 +379,8 @@ fn a_cookie_keeps_its_key_until_it_is_deleted(shop: &Shop, proxy: usize) {
     ));
     assert_eq!(login.seen("cookie"), ["session=s%3Aa.b; a=b"]);
     assert_eq!(
-        login.header("set-cookie"),
-        format!("session=\"funk.{key}.new\"")
+        without_signature(login.header("set-cookie")),
+        format!("session=\"{key}.new\"")
     );
 
     let upgrade = "connection: upgrade\nupgrade: websocket\nx-reply-set-cookie: session=newer";
@@ -364,8 +390,8 @@ fn a_cookie_keeps_its_key_until_it_is_deleted(shop: &Shop, proxy: usize) {
         ("101", first.program())
     );
     assert_eq!(
-        socket.header("set-cookie"),
-        format!("session=funk.{key}.newer")
+        without_signature(socket.header("set-cookie")),
+        format!("session={key}.newer")
     );
 
     let logout = shop.send_to_all(&format!(
@@ -433,22 +459,22 @@ fn the_sid_of_socket_io_is_wrapped_in_the_handshake(shop: &Shop, proxy: usize) {
     );
 }
 
-fn wrappers_are_not_trusted(shop: &Shop) {
-    let (token, other) = ("0".repeat(32), "1".repeat(32));
-    let invented = shop.send_to_all(&format!("/mcp\nx-id: funk.{token}.funk.{other}.a"));
-    assert_eq!(invented.seen("funk-key"), [&token]);
-    assert_eq!(invented.seen("x-id"), [format!("funk.{other}.a")]);
-    for malformed in [
-        "funk.ann.a".to_owned(),
-        format!("funk.{token}."),
-        format!("funk.{}.a", "g".repeat(32)),
+fn a_key_is_reached_only_with_its_own_id(shop: &Shop) {
+    let [ann, bob] = ["ann", "bob"].map(|id| shop.send(0, &format!("/mcp\nx-reply-x-id: {id}")));
+    let key = ann.seen("funk-key")[0];
+    for forged in [
+        ann.header("x-id").replace(".ann", ".bob"),
+        bob.header("x-id").replace(bob.seen("funk-key")[0], key),
+        format!("{key}.bob"),
+        key.to_owned(),
     ] {
-        let reply = shop.send_to_all(&format!("/mcp\nx-id: {malformed}"));
-        assert_eq!(
-            [reply.seen("funk-key"), reply.seen("x-id")],
-            [[&malformed]; 2]
-        );
+        let reply = shop.send(1, &format!("/mcp\nx-id: {forged}"));
+        assert_ne!(reply.seen("funk-key"), [key], "{forged}");
+        assert_eq!(reply.seen("x-id"), [&forged]);
     }
+    let escaped = format!("/\ncookie: session={}", key.replace('.', "%2E"));
+    assert_ne!(shop.send(1, &escaped).seen("funk-key"), [key]);
+    let (token, other) = ("0".repeat(32), "1".repeat(32));
     shop.rejects(
         &format!("/\ncookie: session=funk.{token}.a; session=funk.{other}.a"),
         "400",
@@ -467,5 +493,7 @@ fn routes_and_ids_are_checked_before_the_node_starts() {
     proxy(&[]).fails(2, &["--key"]);
     proxy(&["--route=/a key=none,/a deadline=1"]).fails(2, &["--route /a", "merge"]);
     proxy(&["--key=path:1", "--wrap-id=cookie:s"]).fails(2, &["add --key cookie:s"]);
+    proxy(&["--key=cookie:s", "--wrap-id=cookie:s"]).fails(2, &["--wrap-id-secret FILE"]);
+    proxy(&["--key=header:X-Forwarded-User"]).fails(2, &["--trusted-proxies"]);
     proxy(&["--key=query:id", "--wrap-id=query:id"]).fails(2, &["Socket.IO"]);
 }

@@ -257,7 +257,7 @@ pub(super) async fn send(
     let (mut response, stream) = sent.map_err(|error| SendError::NotSent(error.to_string()))?;
     let mut upload = Upload(None);
     if !is_empty {
-        let mut sending = Box::pin(send_body(body, client.filter, stream, slot.clone()));
+        let mut sending = Box::pin(send_body(body, client.filter.clone(), stream, slot.clone()));
         if (&mut sending).now_or_never().is_none() {
             upload.0 = Some(tokio::spawn(sending).abort_handle());
         }
@@ -309,7 +309,7 @@ fn classify(error: h2::Error) -> SendError {
 /// Errors of the stream reach the response too, so they only end this.
 async fn send_body(
     mut body: Body,
-    filter: RequestFilter,
+    filter: Arc<RequestFilter>,
     mut stream: SendStream<Bytes>,
     slot: Arc<Streams>,
 ) -> Option<()> {
@@ -323,7 +323,7 @@ async fn send_body(
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(frame))) => {
                 let mut trailers = frame.into_trailers().ok()?;
-                filter.apply(&mut trailers);
+                filter.apply_to_trailers(&mut trailers);
                 return stream.send_trailers(trailers).ok();
             }
             None => return stream.send_data(Bytes::new(), true).ok(),

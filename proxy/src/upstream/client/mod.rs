@@ -48,8 +48,8 @@ pub(crate) struct ClientArgs {
     /// How long an idle HTTP/1 connection to the program is reused, in seconds; keep it below the program's keep-alive timeout
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     upstream_keep_alive: Duration,
-    /// Discard request headers with `_` in their names, as nginx does; many servers take X_User for X-User
-    #[arg(long)]
+    /// Has no effect: this is the default
+    #[arg(long, hide = true)]
     drop_underscore_headers: bool,
 }
 
@@ -135,7 +135,7 @@ impl Extras<'_> {
 
 pub(crate) struct Client {
     dialer: Dialer,
-    pub(crate) filter: RequestFilter,
+    pub(crate) filter: Arc<RequestFilter>,
     /// For everything but gRPC and upgrades.
     protocol: Protocol,
     files: Arc<Files>,
@@ -150,12 +150,14 @@ impl fmt::Display for Client {
 }
 
 impl Client {
-    pub(crate) fn new(arguments: ClientArgs, files: Arc<Files>) -> Result<Arc<Self>, StartError> {
+    pub(crate) fn new(
+        arguments: ClientArgs,
+        filter: Arc<RequestFilter>,
+        files: Arc<Files>,
+    ) -> Result<Arc<Self>, StartError> {
         let client = Arc::new(Self {
             dialer: arguments.dialer()?,
-            filter: RequestFilter {
-                drops_underscores: arguments.drop_underscore_headers,
-            },
+            filter,
             protocol: match arguments.upstream_http2 {
                 true => Protocol::Http2,
                 false => Protocol::Http1,

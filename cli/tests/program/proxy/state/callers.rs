@@ -150,14 +150,43 @@ fn trailers_of_a_request_are_filtered_like_its_headers() {
 }
 
 #[test]
-fn a_flag_drops_all_headers_with_underscores() {
+fn a_client_can_pose_neither_as_a_load_balancer_nor_as_a_gateway() {
     let scratch = Scratch::new("callers-underscores");
-    let proxy = Puppet::alone(&scratch, "--drop-underscore-headers");
+    let flags = "--trusted-proxies 192.0.2.0/24 --allow-headers api_key";
+    let proxy = Puppet::alone(&scratch, flags);
+    let forged = [
+        "X_User",
+        "X.User",
+        "X-Forwarded-User",
+        "X_Forwarded_For",
+        "Forwarded",
+    ];
+    let replaced = ["X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto"];
+    let lines = forged
+        .iter()
+        .chain(&replaced)
+        .map(|name| format!("{name}: forged\r\n"));
+    let headers =
+        String::from_iter(lines) + "X-User: ann\r\nApi_Key: 7\r\nTrailer: X-Forwarded-User\r\n";
     for request in ["GET /c/ann", "GET /"] {
-        let (_client, handler) = proxy.call(request, "X_User: forged\r\nX-User: ann\r\n");
-        assert_eq!(handler.request.header("x_user"), None);
-        assert_eq!(handler.request.header("x-user"), Some("ann"));
+        let (_client, handler) = proxy.call(request, &headers);
+        for name in forged.into_iter().chain(["trailer"]) {
+            assert_eq!(handler.request.header(&name.to_lowercase()), None, "{name}");
+        }
+        let names = [
+            "x-forwarded-for",
+            "x-forwarded-host",
+            "x-forwarded-proto",
+            "x-user",
+            "api_key",
+        ];
+        let seen = names.map(|name| handler.request.header(name).unwrap());
+        assert_eq!(seen, ["127.0.0.1", "test", "http", "ann", "7"]);
     }
+    proxy.node.logs(&["--allow-headers x_user"]);
+    proxy
+        .node
+        .logs(&["x-forwarded-user from 127.0.0.1", "--trusted-proxies"]);
 }
 
 #[test]
