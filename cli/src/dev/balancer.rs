@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::serve::Listener;
-use tokio::io::{AsyncWriteExt, copy, sink};
-use tokio::net::{TcpListener, TcpStream};
+use funk_cluster::internal::server::{Port, Socket};
+use tokio::io::{AsyncWriteExt, copy, sink, split};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
@@ -17,10 +17,10 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may keep sending after the proxy has closed. Closing at once could discard the response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn serve(mut listener: TcpListener, fleet: Arc<Fleet>) {
+/// The proxies close idle connections, which ends their relays.
+pub(super) async fn serve(mut port: Port, fleet: Arc<Fleet>) {
     for first in (0..fleet.nodes.len()).cycle() {
-        // This one retries after errors, such as a lack of open files.
-        let (mut client, _) = Listener::accept(&mut listener).await;
+        let mut client = port.accept().await;
         fleet.used.notify_waiters();
         let fleet = fleet.clone();
         tokio::spawn(async move {
@@ -34,8 +34,7 @@ pub(super) async fn serve(mut listener: TcpListener, fleet: Arc<Fleet>) {
                 _ = state.wait_for(|state| *state == State::Paused) => false,
             };
             if !is_complete {
-                // A reset, so that a truncated response does not look complete.
-                let _ = client.set_zero_linger();
+                client.abort();
             }
         });
     }
@@ -55,10 +54,10 @@ async fn connect(fleet: &Fleet, first: usize) -> (&Node, TcpStream) {
 }
 
 /// Returns whether the proxy has closed in order. Unlike `copy_bidirectional`, it delivers the response to a rejected upload.
-async fn relay(client: &mut TcpStream, mut proxy: TcpStream) -> bool {
-    let _ = (client.set_nodelay(true), proxy.set_nodelay(true));
+async fn relay(client: &mut Socket, mut proxy: TcpStream) -> bool {
+    let _ = proxy.set_nodelay(true);
     let ((mut from_client, mut to_client), (mut from_proxy, mut to_proxy)) =
-        (client.split(), proxy.split());
+        (split(client), proxy.split());
     let upload = async {
         let _ = copy(&mut from_client, &mut to_proxy).await;
         let _ = to_proxy.shutdown().await;

@@ -15,6 +15,10 @@ use crate::failure::{DATA_DIRECTORY, Failure};
 
 const DEFAULT_NODES: u8 = 3;
 const MANIFEST: &str = "cluster.json";
+/// Has the URL of the console, with its token.
+pub(super) const CONSOLE_FILE: &str = "console";
+/// The default of `--wrap-id-secret`.
+pub(super) const SECRET_FILE: &str = "wrap-id.secret";
 /// The proxies of a run that was just killed hold the lock until they have exited.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const START_ANEW: &str =
@@ -78,6 +82,15 @@ impl DataDir {
             cluster: ClusterName::new(&found.cluster).map_err(|_| corrupt())?,
             nodes: found.nodes,
             lock,
+        })
+    }
+
+    /// Writes a file with one line, which only this user can read.
+    pub(super) fn write_private(&self, name: &str, line: &str) -> Result<(), Failure> {
+        let file = self.path.join(name);
+        funk_quic::internal::files::replace(&file, &format!("{line}\n")).map_err(|error| {
+            let message = format!("cannot write {}: {error}", file.display());
+            Failure::new(DATA_DIRECTORY, message)
         })
     }
 }

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use funk::Signals;
+use funk_cluster::internal::server::{Limits, Port};
 use funk_cluster::internal::{open_files, web};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -30,7 +31,7 @@ use tokio::sync::Notify;
 use crate::arguments::HostPort;
 use crate::failure::Failure;
 use crate::{INTERRUPTED, output};
-use data_dir::DataDir;
+use data_dir::{CONSOLE_FILE, DataDir, SECRET_FILE};
 use fleet::Fleet;
 use node::{Launch, Node};
 use options::Shared;
@@ -128,9 +129,16 @@ async fn prepare(arguments: &DevArgs) -> Result<(Arc<Fleet>, String), Failure> {
             dir,
         },
     });
+    let (routes, url) = console::routes(fleet.clone(), console_address);
+    let dir = &fleet.launch.dir;
+    dir.write_private(CONSOLE_FILE, &url)?;
+    if fleet.launch.settings.needs_secret && !dir.path.join(SECRET_FILE).exists() {
+        dir.write_private(SECRET_FILE, &format!("{:032x}", rand::random::<u128>()))?;
+    }
+    let clients = Port::new(clients, Limits::of_relay());
     tokio::spawn(balancer::serve(clients, fleet.clone()));
-    tokio::spawn(axum::serve(console, console::routes(fleet.clone())).into_future());
-    Ok((fleet, format!("http://{console_address}")))
+    tokio::spawn(Port::new(console, Limits::of_console()).serve(routes));
+    Ok((fleet, url))
 }
 
 /// Also returns the address at which this machine reaches the listener.

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, SECRET_FILE};
 use super::options::{Declaration, Shared};
 use super::process::Process;
 use super::program::{PROGRAM_GRACE, Program};
@@ -172,6 +172,10 @@ impl Node {
         };
         if let Some(file) = self.state_url_file(launch) {
             command.arg("--state-url-file").arg(file);
+        }
+        if launch.settings.needs_secret {
+            let file = launch.dir.path.join(SECRET_FILE);
+            command.arg("--wrap-id-secret").arg(file);
         }
         if launch.settings.declaration != Declaration::Unused {
             let file = self.routes_file(launch);

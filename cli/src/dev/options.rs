@@ -21,7 +21,7 @@ const DATA_DIR: &str = ".funk-dev";
 /// Warnings about the program and its state, but not about the nodes that are killed on purpose.
 const PROXY_LOG: &str = "error,openraft=off,funk_proxy=warn,funk_state=warn";
 /// Settings that place a node in a deployment. They are ignored in a file, so that the one for production can be used.
-const DEPLOYMENT: [&str; 15] = [
+const DEPLOYMENT: [&str; 17] = [
     "advertise",
     "await-restore",
     "bootstrap-expect",
@@ -34,9 +34,11 @@ const DEPLOYMENT: [&str; 15] = [
     "node-http-host",
     "non-member",
     "non-voting",
+    "state-owner",
     "state-url-file",
     "tls",
     "upstream",
+    "wrap-id-secret",
 ];
 
 pub(crate) const EXAMPLES: &str = "\
@@ -112,6 +114,8 @@ pub(super) struct Shared {
     pub(super) data_dir: PathBuf,
     pub(super) cluster: Option<String>,
     pub(super) has_state: bool,
+    /// Whether `--wrap-id` is set.
+    pub(super) needs_secret: bool,
     pub(super) declaration: Declaration,
     flags: Vec<OsString>,
     variables: Vec<(String, OsString)>,
@@ -152,8 +156,12 @@ impl Shared {
             own.entry(name)
                 .or_insert((vec![value.into()], Origin::Default));
         }
+        // Its secret is in the data directory, which may not exist yet. So the proxies check this flag.
+        let wrap_id = own.remove_entry("wrap-id");
+        let needs_secret = wrap_id.is_some();
         settings.node.verify()?;
         settings.verify()?;
+        settings.own.extend(wrap_id);
 
         let [http, state, ..] =
             ["http", "state", "upstream", "json"].map(|name| settings.own.remove(name)?.0.pop());
@@ -192,6 +200,7 @@ impl Shared {
             data_dir,
             cluster: settings.node.config.cluster,
             has_state,
+            needs_secret,
             declaration,
             flags,
             variables,

@@ -3,7 +3,7 @@
 mod entities;
 mod history;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::Router;
@@ -22,22 +22,24 @@ use crate::state::console::access::same_origin;
 use crate::state::console::dev::DevConsole;
 use crate::state::console::http::{Rejection, respond};
 
-pub(super) fn routes(fleet: Arc<Fleet>) -> Router {
+/// The routes of a console at `address`, and its URL with the token.
+pub(super) fn routes(fleet: Arc<Fleet>, address: SocketAddr) -> (Router, String) {
     let nodes = fleet.nodes.iter().map(|node| node.listen).collect();
     let console = DevConsole::new(fleet.launch.dir.cluster.clone(), nodes);
     let follow = from_fn_with_state((fleet.clone(), console.clone()), follow_lone_node);
     // `--console` may be any address of this machine.
     let is_own: fn(&IpAddr) -> bool = |_| true;
-    Router::new()
+    let api = Router::new()
         .route("/status", get(status))
         .route("/nodes/{name}/{action}", post(act))
         .route("/keys", get(entities::keys))
         .route("/entity", get(entities::entity))
         .route("/history", get(history::history))
         .route("/job/{action}", post(entities::repair_job))
-        .with_state(fleet)
-        .merge(console.routes().route_layer(follow))
-        .layer(from_fn_with_state(is_own, same_origin))
+        .with_state(fleet);
+    let routes = console.with_api(console.routes().route_layer(follow), api);
+    let routes = routes.layer(from_fn_with_state(is_own, same_origin));
+    (routes, console.url(address))
 }
 
 /// A lone node listens on another port after each start.

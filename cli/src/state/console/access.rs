@@ -19,35 +19,29 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 #[derive(Clone)]
-pub(super) enum Access {
-    /// Anyone who reaches the port may do anything.
-    #[cfg_attr(not(unix), allow(dead_code))]
-    Development,
-    Token {
-        token: String,
-        may_change: bool,
-    },
+pub(super) struct Access {
+    pub(super) token: String,
+    pub(super) may_change: bool,
+    /// Whether `funk dev` serves the console.
+    pub(super) is_dev: bool,
 }
 
 impl Access {
-    pub(super) fn with_token(may_change: bool) -> Self {
-        let token = format!("{:032x}", rand::random::<u128>());
-        Self::Token { token, may_change }
-    }
-
-    pub(super) fn may_change(&self) -> bool {
-        match self {
-            Self::Development => true,
-            Self::Token { may_change, .. } => *may_change,
+    pub(super) fn for_operator(may_change: bool) -> Self {
+        Self {
+            token: format!("{:032x}", rand::random::<u128>()),
+            may_change,
+            is_dev: false,
         }
     }
 
     /// The token is in the fragment, which the page stores for its origin. A cookie would also go to all other ports of this machine.
     pub(super) fn url(&self, address: SocketAddr) -> String {
-        match self {
-            Self::Development => format!("http://{address}/"),
-            Self::Token { token, .. } => format!("http://{address}/#token={token}"),
-        }
+        format!("http://{address}/#token={}", self.token)
+    }
+
+    pub(super) fn accepts(&self, token: &[u8]) -> bool {
+        is_same_secret(token, self.token.as_bytes())
     }
 }
 
@@ -66,15 +60,18 @@ pub(super) async fn authorize(
     request: Request,
     next: Next,
 ) -> Result<Response, Rejection> {
-    if let Access::Token { token, .. } = &access {
-        let header = request.headers().get(AUTHORIZATION);
-        let given = header.and_then(|header| header.as_bytes().strip_prefix(b"Bearer "));
-        if !given.is_some_and(|given| is_same_secret(given, token.as_bytes())) {
-            let why = "open the URL that `funk state console` has printed, with its token";
-            return Err(Rejection(StatusCode::UNAUTHORIZED, why.to_owned()));
-        }
+    let header = request.headers().get(AUTHORIZATION);
+    let given = header.and_then(|header| header.as_bytes().strip_prefix(b"Bearer "));
+    if !given.is_some_and(|given| access.accepts(given)) {
+        let why = match access.is_dev {
+            true => {
+                "use the URL that `funk dev` has printed, with its token; it is also in $FUNK_CONSOLE, and in the file .funk-dev/console"
+            }
+            false => "open the URL that `funk state console` has printed, with its token",
+        };
+        return Err(Rejection(StatusCode::UNAUTHORIZED, why.to_owned()));
     }
-    if !request.method().is_safe() && !access.may_change() {
+    if !request.method().is_safe() && !access.may_change {
         let why = "this console only reads; start it with --allow-changes";
         return Err(Rejection(StatusCode::FORBIDDEN, why.to_owned()));
     }

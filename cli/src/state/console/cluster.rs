@@ -14,7 +14,6 @@ use futures_util::future::{join_all, select_ok};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::access::Access;
 use super::http::respond;
 use super::session::Session;
 use crate::state::jobs::now_ms;
@@ -37,8 +36,8 @@ pub(super) async fn describe(State(session): State<Arc<Session>>) -> Response {
         Ok((first, reports)) => summarize(&session, &first, &reports),
         Err(reason) => json!({"error": reason}),
     };
-    view["is_dev"] = matches!(session.access, Access::Development).into();
-    view["may_change"] = session.access.may_change().into();
+    view["is_dev"] = session.access.is_dev.into();
+    view["may_change"] = session.access.may_change.into();
     view["flags"] = session.link().connection.flags().into();
     respond(&view)
 }

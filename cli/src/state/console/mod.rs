@@ -25,6 +25,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use clap::Args;
 use funk::Signals;
+use funk_cluster::internal::server::{Limits, Port};
 use funk_cluster::internal::web;
 use funk_state::ErrorKind;
 use funk_state::internal::views;
@@ -61,7 +62,7 @@ impl ConsoleArgs {
         }
         let mut signals = Signals::new().map_err(Failure::error)?;
         let (listener, address) = web::listen("--http", &self.http).await?;
-        let access = Access::with_token(self.allow_changes);
+        let access = Access::for_operator(self.allow_changes);
         let url = access.url(address);
         let session = Arc::new(Session::new(self.connection.clone(), access));
         let served = async {
@@ -77,7 +78,10 @@ impl ConsoleArgs {
             let is_own: fn(&IpAddr) -> bool = IpAddr::is_loopback;
             let guard = from_fn_with_state(is_own, access::same_origin);
             let routes = routes(session.clone()).layer(guard);
-            axum::serve(listener, routes).await.map_err(Failure::error)
+            Port::new(listener, Limits::of_console())
+                .serve(routes)
+                .await;
+            Ok(())
         };
         let result = tokio::select! {
             () = signals.next() => Ok(()),

@@ -1,5 +1,6 @@
 //! The console: its page in a real browser, the limits of its API, and who may use it.
 
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use funk_harness::browser::{Page, browser, line_with, word_with};
@@ -40,7 +41,7 @@ async fn shows(page: &mut Page, selector: &str, text: &str) {
 
 /// Opens the page, and on it the entity with this key.
 async fn open_entity(browser: &str, dev: &Dev, key: &str) -> Page {
-    let url = format!("http://{}", dev.console);
+    let url = format!("http://{}/{}", dev.console, dev.token);
     let mut page = Page::open(word_with(browser, "ws://"), &url).await;
     press(&mut page, "nav", "Entities").await;
     press(&mut page, "#results", key).await;
@@ -255,7 +256,7 @@ fn the_view_of_a_large_entity_is_bounded() {
         |view| view["messages"].as_array().unwrap().len() == 50,
     );
     assert_eq!(dev.read("/entity?key=receive")["messages"], json!([]));
-    assert_eq!(ask(&dev.console, "GET /entity").0, 400);
+    assert_eq!(dev.ask("GET /entity").0, 400);
 
     let delayed = change("POST", "/send?kind=cart&key=large&after=3600", "message");
     store(&dev, "large", &[delayed]);
@@ -266,7 +267,7 @@ fn the_view_of_a_large_entity_is_bounded() {
 }
 
 #[test]
-fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
+fn neither_other_users_and_pages_nor_the_console_of_a_proxy_reach_the_state() {
     let Some(project) = Project::new("dev-private") else {
         return;
     };
@@ -278,6 +279,7 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
         "GET /entity?key=secret-key",
         "GET /history?key=secret-key",
         "GET /keys",
+        "POST /job/cancel?key=secret-key&job=a",
         "GET /api/keys",
         "POST /nodes/n1/kill",
     ] {
@@ -293,10 +295,21 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
                 "{line} {headers}"
             );
         }
+        let (status, why) = ask(&dev.console, line);
+        assert!(
+            status == 401 && why.contains("$FUNK_CONSOLE"),
+            "{line} {why}"
+        );
+        let guess = line.replacen(" /", &format!(" /{}/", "0".repeat(32)), 1);
+        assert_eq!(ask(&dev.console, &guess).0, 404, "{line}");
         assert_eq!(ask(&production, line).0, 404);
         assert_eq!(ask(&production, &line.replace(" /", " /console/")).0, 404);
     }
-    assert_eq!(ask(&dev.console, "GET /nodes/n1/kill").0, 405);
+    assert_eq!(dev.ask("GET /nodes/n1/kill").0, 405);
+    let file = project.path(".funk-dev/console");
+    let url = std::fs::read_to_string(&file).unwrap();
+    assert_eq!(url, format!("http://{}/{}\n", dev.console, dev.token));
+    assert_eq!(std::fs::metadata(file).unwrap().mode() & 0o077, 0);
     check_guards_of_state_console(&project, &dev);
     assert_eq!(dev.read("/status")["faults"], 0);
 
@@ -305,6 +318,8 @@ fn neither_other_pages_nor_the_console_of_a_proxy_reach_the_state() {
         "GET /console/live HTTP/1.0\r\nhost: localhost\r\n\r\n",
     );
     assert!(!line_with(live, "\"entities\"").unwrap().contains("secret"));
+    let top = || ask(&production, "GET /console/top").1;
+    assert!(!until(top, |top| top.contains("\"keys\":[{")).contains("secret"));
     for path in ["/console", "/status", "/metrics"] {
         let (status, body) = ask(&production, &format!("GET {path}"));
         assert!(status == 200 && !body.contains("secret"), "{body}");

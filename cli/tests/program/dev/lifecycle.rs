@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use funk_harness::Signal;
 use funk_harness::http::send_raw;
 
-use super::{Project, SERVER, ask, exits};
+use super::{Project, SERVER, exits};
 use crate::common::until;
 
 /// The name and state of each process that runs in the project's directory, such as `(sleep) T`.
@@ -129,7 +129,7 @@ fn a_program_that_crashes_is_restarted_for_as_long_as_it_starts() {
     assert_eq!(dev.increment(), 2);
 
     project.write("server.py", "syntax error");
-    let (status, why) = ask(&dev.console, "POST /nodes/n1/restart");
+    let (status, why) = dev.ask("POST /nodes/n1/restart");
     assert!(status == 503 && why.contains("exit status: 1"), "{why}");
     project.write("server.py", include_str!("server.py"));
     dev.act("n1", "restart");

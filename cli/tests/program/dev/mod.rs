@@ -62,6 +62,13 @@ impl Project {
         Dev {
             address: host(&ready["url"]),
             console: host(&ready["console"]),
+            token: ready["console"]
+                .as_str()
+                .unwrap()
+                .rsplit('/')
+                .next()
+                .unwrap()
+                .to_owned(),
             process,
         }
     }
@@ -113,6 +120,7 @@ struct Dev {
     process: Process,
     address: String,
     console: String,
+    token: String,
 }
 
 impl Dev {
@@ -128,19 +136,25 @@ impl Dev {
         body
     }
 
+    /// Asks the console, with its token.
+    fn ask(&self, line: &str) -> (u16, String) {
+        let line = line.replacen(" /", &format!(" /{}/", self.token), 1);
+        ask(&self.console, &line)
+    }
+
     fn increment(&self) -> u32 {
         self.post("/durable/ann", "").parse().unwrap()
     }
 
     #[track_caller]
     fn act(&self, node: &str, action: &str) {
-        let (status, why) = ask(&self.console, &format!("POST /nodes/{node}/{action}"));
+        let (status, why) = self.ask(&format!("POST /nodes/{node}/{action}"));
         assert_eq!(status, 204, "{why}{}", self.process.describe());
     }
 
     fn read(&self, path: &str) -> Value {
         let (_, body) = until(
-            || ask(&self.console, &format!("GET {path}")),
+            || self.ask(&format!("GET {path}")),
             |(status, _)| *status != 503,
         );
         serde_json::from_str(&body).expect(&body)

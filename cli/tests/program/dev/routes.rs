@@ -61,6 +61,16 @@ fn an_explicit_route_wins_and_needs_no_declaration() {
 }
 
 #[test]
+fn wrapped_ids_need_no_secret_of_the_developer() {
+    let Some(project) = project("dev-wrap-id") else {
+        return;
+    };
+    let flags = "--nodes 1 --key cookie:sid --wrap-id cookie:sid";
+    let dev = project.start(&Vec::from_iter(flags.split(' ')), PROGRAM);
+    assert!(dev.post("/", "").starts_with("None funk."));
+}
+
+#[test]
 fn written_routes_hold_whatever_the_program_declares_later() {
     let Some(project) = project("dev-routes-file") else {
         return;
@@ -68,6 +78,14 @@ fn written_routes_hold_whatever_the_program_declares_later() {
     exits(funk_routes(&project, &["--output", "funk.routes"]), 0, &[]);
     let check = || funk_routes(&project, &["--check", "funk.routes"]);
     exits(check(), 0, &[]);
+    // As editors on Windows save it.
+    let text = std::fs::read_to_string(project.path("funk.routes")).unwrap();
+    let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    for bytes in [utf16, text.into_bytes()] {
+        std::fs::write(project.path("funk.routes"), bytes).unwrap();
+        exits(check(), 0, &[]);
+    }
     declare(&project, &["/carts/{key} kind=basket"]);
     let difference = ["- /carts/{key} kind=cart", "+ /carts/{key} kind=basket"];
     exits(check(), 1, &difference);

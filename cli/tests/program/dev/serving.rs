@@ -95,11 +95,7 @@ fn the_address_avoids_paused_and_killed_nodes() {
         ("n4/kill", 404),
         ("n1/melt", 404),
     ] {
-        assert_eq!(
-            ask(&dev.console, &format!("POST /nodes/{path}")).0,
-            status,
-            "{path}"
-        );
+        assert_eq!(dev.ask(&format!("POST /nodes/{path}")).0, status, "{path}");
     }
     dev.act("n2", "restart");
     assert_eq!(reached(), ["n1", "n2", "n3"]);

@@ -10,6 +10,9 @@ export function takeToken() {
   history.replaceState(null, '', '#/');
 }
 
+/** The URL that `funk dev` has printed. */
+export const devUrl = () => `${location.origin}/${localStorage.getItem(TOKEN)}`;
+
 /** A path with those parameters that have a value. */
 export function withQuery(path, parameters = {}) {
   const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null)).toString();

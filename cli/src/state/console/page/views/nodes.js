@@ -1,5 +1,6 @@
 // The nodes. In `funk dev` they can be killed, paused and restarted.
 
+import { devUrl } from '../api.js';
 import { changeButton } from '../dialog.js';
 import { h } from '../dom.js';
 import { count, number } from '../format.js';
@@ -31,7 +32,7 @@ function members(cluster) {
 function devRow(node) {
   const buttonFor = (action) => {
     const [[label, effect], path] = [ACTIONS[action], `nodes/${node.name}/${action}`];
-    const command = () => [`curl -X POST ${location.origin}/${path}`, ''];
+    const command = () => [`curl -X POST ${devUrl()}/${path}`, ''];
     return changeButton(label, { title: `${label} ${node.name}?`, effect, command, request: () => [path] });
   };
   const runs = node.state === 'running';
