@@ -1,7 +1,7 @@
 //! What the other crates of this workspace need beyond the public API. Not covered by semantic versioning.
 //!
-//! [`identity`] is for `funk-state`, [`proxy`] for `funk-proxy`, [`status`] for `funk`, and [`Scanner`] for the fuzzer. The methods that take their types
-//! need private fields, and so are in `layer.rs`: the hidden `impl ShardLayer`, and `Sharded::serve`.
+//! [`identity`] is for `funk-state`, [`proxy`] for `funk-proxy`, [`status`] for `funk`, [`Stall`] for the listeners, and [`Scanner`] for the fuzzer.
+//! The methods that take their types need private fields, and so are in `layer.rs`: the hidden `impl ShardLayer`, and `Sharded::serve`.
 
 pub mod identity;
 pub mod proxy;
@@ -10,6 +10,7 @@ pub mod status;
 #[cfg(feature = "health")]
 pub use crate::console::Stage;
 pub use crate::streams::scanner::Scanner;
+pub use crate::streams::stalled_clients::{Stall, StreamTasks, set_waiting};
 
 /// The service from which the console gets the busiest entities of the cluster, as JSON. `funk-state` provides it.
 pub const TOP_SERVICE: &str = "funk.top";

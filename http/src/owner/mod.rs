@@ -129,6 +129,7 @@ impl Owner {
                 node: call.from,
                 name: self.name.clone(),
                 exchange,
+                stalls: self.streams.stalls.clone(),
             };
             let shard = Shard::new(call.guard, call.key, self.holding);
             let (owner, held) = (self.clone(), shard.clone());

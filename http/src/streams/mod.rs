@@ -9,6 +9,8 @@ mod guarded_work;
 mod response;
 pub(crate) mod scanner;
 mod socket;
+pub(crate) mod stalled_clients;
+pub(crate) mod stalls;
 mod takeover;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,6 +29,7 @@ use alarm::Alarm;
 pub(crate) use gate::Gate;
 pub(crate) use response::{Guarded, is_event_source};
 pub(crate) use socket::{GuardedSocket, Protocol};
+use stalls::Stalls;
 pub(crate) use takeover::Takeover;
 
 /// Bytes of one stream that may be in flight between two nodes, in each direction. This much is buffered for a reader that stalls.
@@ -56,6 +59,8 @@ pub(crate) struct Streams {
     leaving: Shared<BoxFuture<'static, ()>>,
     /// Whether [`Sharded::close_sockets`](crate::Sharded::close_sockets) was called.
     pub(crate) closes_sockets: tokio::sync::watch::Sender<bool>,
+    /// The responses that other nodes do not read.
+    pub(crate) stalls: Arc<Stalls>,
     alarm: Mutex<Alarm>,
     /// When the next client may learn that its stream has ended.
     next_close: Mutex<Time>,
@@ -80,6 +85,7 @@ impl Streams {
             environment: cluster.environment().clone(),
             is_managed,
             closes_sockets: Default::default(),
+            stalls: Arc::new(Stalls::new()),
             alarm: Mutex::default(),
             next_close: Mutex::default(),
             unlogged_cuts: AtomicUsize::new(0),

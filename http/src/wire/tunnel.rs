@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use funk::runtime::Environment;
-use funk::transport::Stream;
+use funk::transport::{BoxFuture, Stream};
 use funk::{Cluster, NodeId};
 use http::{Method, Request, Response};
 use hyper::body::{Body as _, Incoming};
@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::message::body::{Body, BoxError, boxed, empty};
 use crate::owner::shard::Shard;
+use crate::streams::stalls::{Progress, Stalls};
 use crate::streams::{GuardedSocket, Protocol, Streams, WINDOW_BYTES, credit};
 use crate::wire::head::Accepts;
 use crate::wire::signal::{Signal, StreamHead};
@@ -65,6 +66,7 @@ pub(crate) struct Origin {
     /// The name of the layer's service.
     pub(crate) name: Arc<str>,
     pub(crate) exchange: u64,
+    pub(crate) stalls: Arc<Stalls>,
 }
 
 /// What can be taken once.
@@ -109,9 +111,10 @@ impl Origin {
         let (give_upload, upload) = oneshot::channel();
         let (ask, wanted) = oneshot::channel();
         let (download, take_download) = oneshot::channel();
+        let (progress, unsent) = Progress::new();
         let ends = Arc::new((
             Once::new(Some(give_upload)),
-            Once::new(Some((ask, take_download))),
+            Once::new(Some((ask, take_download, progress))),
         ));
         let service = service_fn(move |request: Request<Incoming>| {
             let ends = ends.clone();
@@ -122,11 +125,12 @@ impl Origin {
                     }
                     return Ok(Response::new(empty()));
                 }
-                let (ask, download) = take(&ends.1).ok_or("the body was fetched already")?;
+                let (ask, download, progress) =
+                    take(&ends.1).ok_or("the body was fetched already")?;
                 let _ = ask.send(());
                 let body: Result<Body, _> = download.await;
                 let body = body.map_err(|_| "the owner has abandoned the response")?;
-                Ok::<_, BoxError>(Response::new(body))
+                Ok::<_, BoxError>(Response::new(progress.of(body)))
             }
         });
         let connection = server::conn::http2::Builder::new(Tasks(self.environment().clone()))
@@ -135,7 +139,15 @@ impl Origin {
             .max_frame_size(FRAME_BYTES)
             .auto_date_header(false)
             .serve_connection(TokioIo::new(io), service);
-        run(self.environment(), connection);
+        let connection: BoxFuture<'static, hyper::Result<()>> = Box::pin(connection);
+        let (stalls, environment) = (self.stalls.clone(), self.environment().clone());
+        run(self.environment(), async move {
+            tokio::select! {
+                biased;
+                served = connection => served,
+                () = stalls.watch(&environment, unsent) => Ok(()),
+            }
+        });
         Ok(Bodies {
             tunnel,
             upload,

@@ -19,6 +19,7 @@ use http::{Request, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, split};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tower::{Layer, ServiceExt};
 
@@ -58,11 +59,32 @@ async fn download(State(written): State<Written>) -> axum::body::Body {
     }))
 }
 
+/// One frame, of which an owner's budget for stalled readers has room for two.
+async fn large_download(State(released): State<Arc<Notify>>) -> axum::body::Body {
+    struct Zeros(Vec<u8>, Arc<Notify>);
+
+    impl AsRef<[u8]> for Zeros {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    impl Drop for Zeros {
+        fn drop(&mut self) {
+            self.1.notify_one();
+        }
+    }
+
+    Bytes::from_owner(Zeros(vec![0; 100 << 20], released)).into()
+}
+
 /// An origin, and a key of another node.
 struct Pair {
     origin: Sharded,
     key: String,
     written: Written,
+    /// Notified when the owner frees a large download.
+    released: Arc<Notify>,
     clusters: Vec<Cluster>,
 }
 
@@ -70,7 +92,10 @@ impl Pair {
     async fn start(newest: u8) -> Self {
         let clusters = clusters(2, VersionRange { oldest: 1, newest }).await;
         let written = Written::default();
+        let released = Arc::new(Notify::new());
+        let large = post(large_download).with_state(released.clone());
         let app = Router::new()
+            .route("/large/{key}", large)
             .route("/echo/{key}", get(echo).post(async |body: Bytes| body))
             .route("/flood/{key}", get(flood))
             .route("/download/{key}", post(download))
@@ -94,6 +119,7 @@ impl Pair {
             origin,
             key,
             written,
+            released,
             clusters,
         }
     }
@@ -159,6 +185,22 @@ async fn beyond_the_limit_of_an_older_peer_connections_are_rejected_and_bodies_p
         while request_upgrade(&pair.origin, &path).await.status() == StatusCode::SERVICE_UNAVAILABLE
         {
         }
+        pair.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_frees_unread_responses_beyond_its_budget() {
+    soon(async {
+        let pair = Pair::start(funk::versions::NEWEST).await;
+        let mut unread = Vec::new();
+        for _ in 0..3 {
+            let request = Request::post(format!("/large/{}", pair.key)).body(body(""));
+            unread.push(pair.origin.clone().oneshot(request.unwrap()).await);
+        }
+        pair.released.notified().await;
+        pair.round_trip(4 * WHOLE_BYTES).await;
         pair.stop().await;
     })
     .await;

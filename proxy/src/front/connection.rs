@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use funk_http::internal::StreamTasks;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use super::exchange::{Exchanges, Peer};
 use super::head::Rejection;
 use super::socket::Socket;
-use super::stall::StreamTasks;
 use super::tls::Tls;
 use super::{Handler, Settings};
 use crate::files::FilePermit;

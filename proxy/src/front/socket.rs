@@ -8,9 +8,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use funk_http::internal::Stall;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep};
 
 use super::interim::Interims;
 use crate::files::FilePermit;
@@ -26,7 +26,7 @@ pub(super) struct Socket {
     interim: Bytes,
     write_timeout: Duration,
     /// Runs while the client accepts nothing.
-    stalled: Option<Pin<Box<Sleep>>>,
+    stalled: Option<Stall>,
     _permit: FilePermit,
 }
 
@@ -51,6 +51,10 @@ impl Socket {
 
     /// Closes the connection so that the client sees an error: with a reset, or without the closing alert of TLS.
     pub(super) fn abort(self) {
+        self.discard_on_close();
+    }
+
+    fn discard_on_close(&self) {
         if let Some(stream) = (&*self.stream as &dyn Any).downcast_ref::<TcpStream>() {
             let _ = stream.set_zero_linger();
         }
@@ -59,6 +63,7 @@ impl Socket {
     fn limit<T>(
         &mut self,
         cx: &mut Context<'_>,
+        unsent_bytes: usize,
         polled: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if polled.is_ready() {
@@ -66,8 +71,12 @@ impl Socket {
             return polled;
         }
         let timeout = self.write_timeout;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(timeout)));
-        ready!(stalled.as_mut().poll(cx));
+        let stalled = self
+            .stalled
+            .get_or_insert_with(|| Stall::new(unsent_bytes, timeout));
+        ready!(Pin::new(stalled).poll(cx));
+        // Otherwise the kernel would keep its buffer for the client.
+        self.discard_on_close();
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
@@ -75,7 +84,7 @@ impl Socket {
     fn poll_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.interim.is_empty() {
             let polled = Pin::new(&mut self.stream).poll_write(cx, &self.interim);
-            match ready!(self.limit(cx, polled))? {
+            match ready!(self.limit(cx, self.interim.len(), polled))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.interim.advance(written),
             }
@@ -107,7 +116,7 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_interim(cx))?;
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.limit(cx, polled)
+        self.limit(cx, bytes.len(), polled)
     }
 
     fn poll_write_vectored(
@@ -117,7 +126,7 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_interim(cx))?;
         let polled = poll_write_joined(&mut *self.stream, cx, slices);
-        self.limit(cx, polled)
+        self.limit(cx, slices.iter().map(|slice| slice.len()).sum(), polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -132,11 +141,11 @@ impl AsyncWrite for Socket {
             ready!(self.poll_interim(cx))?;
         }
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.limit(cx, polled)
+        self.limit(cx, 0, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.limit(cx, polled)
+        self.limit(cx, 0, polled)
     }
 }

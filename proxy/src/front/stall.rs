@@ -1,7 +1,5 @@
-//! `--client-timeout` for bodies: a response that an HTTP/2 client accepts no more of, and an upload that outlasts its response.
+//! `--client-timeout` for an upload that outlasts its response.
 
-use std::cell::Cell;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,43 +10,9 @@ use bytes::Bytes;
 use funk_http::BoxError;
 use futures_util::task::AtomicWaker;
 use hyper::body::{Frame, Incoming, SizeHint};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Sleep, sleep};
 
 use super::exchange::OpenStream;
-
-tokio::task_local! {
-    /// Since when the HTTP/2 stream of this task has had data that waits for the client's window.
-    static WAITING_SINCE: Cell<Option<Instant>>;
-}
-
-/// Records whether the response of this task has just yielded data. Hyper polls it again once the client has room for that.
-pub(super) fn set_waiting(is_waiting: bool) {
-    let _ = WAITING_SINCE.try_with(|since| since.set(is_waiting.then(Instant::now)));
-}
-
-/// Runs the streams of an HTTP/2 connection. Drops one that has waited this long for the client's window, which resets it.
-#[derive(Clone)]
-pub(super) struct StreamTasks(pub(super) Duration);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamTasks {
-    fn execute(&self, stream: F) {
-        let (mut stream, timeout) = (Box::pin(stream), self.0);
-        let mut timer: Option<Pin<Box<Sleep>>> = None;
-        let limited = poll_fn(move |cx| {
-            if stream.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(());
-            }
-            let since = WAITING_SINCE.with(Cell::get);
-            let Some(deadline) = since.and_then(|since| since.checked_add(timeout)) else {
-                return Poll::Pending;
-            };
-            let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-            timer.as_mut().reset(deadline);
-            timer.as_mut().poll(cx)
-        });
-        tokio::spawn(WAITING_SINCE.scope(Cell::new(None), limited));
-    }
-}
 
 #[derive(Default)]
 struct Response {
