@@ -176,7 +176,7 @@ mod rooms {
         Ok(POSTS
             .follow(&room)
             .not_before(*joined)
-            .max_age(Duration::from_secs(300)))
+            .max_age(Duration::from_secs(10)))
     }
 }
 

@@ -1,7 +1,10 @@
 //! The owner's side of a response with `funk-follow`: it binds the stream to the entity that the program has seen (rule E24).
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use funk::OwnedShard;
+use funk::time::Time;
 use funk_http::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use serde::{Deserialize, Serialize};
@@ -13,6 +16,7 @@ use crate::format::head::Collection;
 use crate::format::record::{PROXY_KIND, RecordKey};
 use crate::shell::Shell;
 use crate::types::error::{Error, ErrorKind};
+use crate::types::limits::MAX_READER_AGE;
 use crate::wire::encode;
 
 /// The log's name, and its entity's kind unless that is the proxy's.
@@ -26,6 +30,8 @@ pub(crate) const NOT_BEFORE: HeaderName = HeaderName::from_static("funk-follow-n
 pub(crate) const MAX_AGE: HeaderName = HeaderName::from_static("funk-follow-max-age");
 /// A [`Stamp`].
 const STAMP: HeaderName = HeaderName::from_static("funk-follow-stamp");
+/// The owner's [`Time`] at which the program began to handle the request. It does not leave the owner.
+const BEGUN_AT: HeaderName = HeaderName::from_static("funk-follow-begun");
 /// No kind has this name, so a node of an earlier release, which would ignore a stream's limits, ends it at once.
 const NO_KIND: HeaderValue = HeaderValue::from_static("?");
 
@@ -64,17 +70,18 @@ pub(crate) fn text(value: &HeaderValue) -> String {
 
 /// The point in a shard's history at which a program begins to handle a request.
 #[derive(Clone, Copy)]
-pub struct Begun(pub(crate) Seen);
+pub struct Begun(pub(crate) Seen, Time);
 
 impl Begun {
     pub(crate) fn now(shell: &Shell, owned: OwnedShard) -> Self {
-        Self(shell.records.seen(owned))
+        Self(shell.records.seen(owned), shell.node.environment().now())
     }
 
     /// Marks the program's response if it follows a log. Call it before the response is recorded, so that a replay has the mark too.
     pub fn stamp(self, headers: &mut HeaderMap) {
         if headers.contains_key(FOLLOW) {
             Stamp::Begun(self.0).put(headers);
+            headers.insert(BEGUN_AT, self.1.0.into());
         }
     }
 }
@@ -91,6 +98,7 @@ pub(crate) async fn grant(
     let Some(log) = headers.get(FOLLOW).map(text) else {
         return response;
     };
+    let begun_at = headers.remove(BEGUN_AT);
     let (Some(Stamp::Begun(begun)), true) = (Stamp::take(headers), status.is_success()) else {
         return response;
     };
@@ -105,12 +113,30 @@ pub(crate) async fn grant(
         Err(error) if error.is_retryable() => Stamp::Outdated,
         Err(error) => return respond(&error.after_doubt(), false),
     };
+    if is_replay && matches!(stamp, Stamp::Granted { .. }) {
+        let Some(left) = age_left(headers, begun_at, shell.node.environment().now()) else {
+            let message = "the request has taken effect, but its authorisation has expired; follow the log with a new request";
+            return respond(&Error::new(ErrorKind::ReplyLost, message), false);
+        };
+        let seconds = left.as_secs_f64().to_string();
+        headers.insert(MAX_AGE, seconds.try_into().expect("it is a number"));
+    }
     let is_limited = headers.contains_key(NOT_BEFORE) || headers.contains_key(MAX_AGE);
     if is_limited || matches!(stamp, Stamp::Outdated) {
         headers.insert(KIND, NO_KIND);
     }
     stamp.put(headers);
     response
+}
+
+/// How long the stream of a replayed response may last. No handler has authorised its client again (rule E24a).
+fn age_left(headers: &HeaderMap, begun_at: Option<HeaderValue>, now: Time) -> Option<Duration> {
+    let max_age = match headers.get(MAX_AGE) {
+        Some(seconds) => Duration::try_from_secs_f64(text(seconds).parse().ok()?).ok()?,
+        None => MAX_READER_AGE,
+    };
+    let age = now.since(Time(text(&begun_at?).parse().ok()?));
+    max_age.checked_sub(age).filter(|left| !left.is_zero())
 }
 
 async fn check(

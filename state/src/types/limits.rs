@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Longest deadline of a call, and so of the life of its receipt. A longer one is shortened.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(3_600);
+/// Longest time for which an event stream or a tail lasts by default before its reader is authorised again.
+pub const MAX_READER_AGE: Duration = Duration::from_secs(55);
 /// Maximum length of the name of a kind, in bytes.
 pub const MAX_KIND_BYTES: usize = 64;
 /// Maximum length of an entity's key, in bytes. PostgreSQL cannot index much more.

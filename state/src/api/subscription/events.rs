@@ -6,18 +6,20 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum_core::response::IntoResponse;
-use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::runtime::Environment;
 use funk::time::Time;
 use funk_http::internal::identity::{Follower, boxed, error_response};
 use funk_http::{Body, EXECUTED, ShardLayer};
-use futures_util::stream::{BoxStream, StreamExt, iter, unfold};
+use futures_util::future::Either;
+use futures_util::stream::{BoxStream, Stream, StreamExt, iter, unfold};
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Frame;
 
 use super::feed::{Feed, LogName, Served};
+use super::recheck::default_age;
+use super::syntax::{block, event};
 use crate::api::client::EntityClient;
 use crate::api::collections::{Log, Readable};
 use crate::api::entities::Entities;
@@ -48,8 +50,8 @@ pub struct Follow {
 impl<T> Log<T> {
     /// Responds with this log of the entity as server-sent events, from its oldest entry or from the request's `Last-Event-ID`.
     ///
-    /// The node that has the client's connection serves them, so the stream stays open when the owner changes. It ends when the entity
-    /// is deleted or expires. The client then reconnects, and the handler authorises it again.
+    /// The node that has the client's connection serves them, so the stream stays open when the owner changes. It ends within a
+    /// minute, or when the entity is deleted or expires. The client then reconnects, and the handler authorises it again.
     ///
     /// ```
     /// use funk_state::{Follow, Log, Snapshot};
@@ -92,6 +94,8 @@ impl Follow {
     }
 
     /// Ends the stream after this time, so that the handler authorises the client again. The client misses nothing when it reconnects.
+    ///
+    /// The default is a random time of less than a minute. A client that has lost its access can read for so long.
     pub fn max_age(self, age: Duration) -> Self {
         Self {
             max_age: Some(age),
@@ -186,16 +190,17 @@ fn respond(
         cursor,
         grant,
         not_before: options.not_before,
-        max_age: options.max_age.unwrap_or(Duration::MAX),
+        max_age: options.max_age.unwrap_or_else(|| default_age(&environment)),
         begun: environment.now(),
         environment,
     };
     let events = unfold(subscriber, async |mut subscriber| {
         Some((subscriber.next().await?, subscriber))
     });
-    // With this id, a client that reconnects before its first entry misses none.
-    let first = block(RETRY, cursor.resumes_after());
-    stream(headers, iter([first]).chain(events).boxed())
+    // With this id, a client that reconnects before its first entry misses none. Its own is repeated, because the standard lets a
+    // browser forget it after a block without one.
+    let first = block(RETRY, after.or(cursor.resumes_after()));
+    stream(headers, iter([first]).chain(events.flatten()).boxed())
 }
 
 /// What the program has asked for.
@@ -261,8 +266,9 @@ struct Subscriber {
 }
 
 impl Subscriber {
-    /// The next event or comment. `None` ends the stream.
-    async fn next(&mut self) -> Option<Bytes> {
+    /// The pieces of the next event or comment. `None` ends the stream.
+    async fn next(&mut self) -> Option<impl Stream<Item = Bytes> + use<>> {
+        let whole = |block: Bytes| Either::Left(iter([block]));
         let age = self.environment.now().since(self.begun);
         let time_left = self
             .max_age
@@ -287,39 +293,17 @@ impl Subscriber {
             .await
         {
             None if time_left <= KEEP_ALIVE => return None,
-            None => Ok(Bytes::from_static(b":\n\n")),
-            Some(Ok(None)) => Ok(block(TRIMMED, self.cursor.resumes_after())),
+            None => Ok(whole(Bytes::from_static(b":\n\n"))),
+            Some(Ok(None)) => Ok(whole(block(TRIMMED, self.cursor.resumes_after()))),
             Some(Ok(Some((position, row)))) => {
                 let value = Log::bytes("").codec.decode(&row);
-                value.map(|value| event(position, &value).into())
+                value.map(|value| Either::Right(iter(event(position, value))))
             }
             Some(Err(error)) => Err(error),
         };
         event
             .inspect_err(|error| tracing::debug!(%error, "an event stream has ended"))
             .ok()
-    }
-}
-
-/// These fields, and the id with which the client is to reconnect.
-fn block(fields: &str, id: Option<Position>) -> Bytes {
-    match id {
-        Some(id) => format!("{fields}\nid: {id}\n\n").into(),
-        None => format!("{fields}\n\n").into(),
-    }
-}
-
-/// Each line gets a field of its own, so that an entry cannot forge others. The format has only line feeds, and only UTF-8.
-fn event(position: Position, value: &[u8]) -> String {
-    match str::from_utf8(value) {
-        Ok(text) => format!(
-            "id: {position}\ndata: {}\n\n",
-            text.replace("\r\n", "\n").replace(['\r', '\n'], "\ndata: ")
-        ),
-        Err(_) => format!(
-            "id: {position}\nevent: base64\ndata: {}\n\n",
-            BASE64_STANDARD.encode(value)
-        ),
     }
 }
 

@@ -3,14 +3,19 @@
 #[cfg(feature = "http")]
 pub(crate) mod events;
 pub(crate) mod feed;
+mod recheck;
+#[cfg(feature = "http")]
+mod syntax;
 
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Stream, StreamExt, unfold};
+use funk::runtime::Environment;
+use futures_util::FutureExt;
+use futures_util::stream::{BoxStream, Stream, StreamExt, empty, unfold};
 
 use crate::api::client::EntityClient;
 use crate::api::collections::{Codec, Log};
@@ -19,6 +24,7 @@ use crate::engine::window::Cursor;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::{Entry, Position, Start};
 use feed::{Feed, LogName, Served};
+use recheck::{Authorisation, Recheck};
 
 type Rows = BoxStream<'static, Result<(Position, Bytes), Error>>;
 
@@ -30,6 +36,24 @@ type Rows = BoxStream<'static, Result<(Position, Bytes), Error>>;
 pub struct Subscription<T> {
     rows: Rows,
     codec: Codec<T>,
+    environment: Environment,
+    /// `None` if the program reads for itself, or the subscription has ended.
+    authorisation: Option<Authorisation>,
+}
+
+impl<T> Subscription<T> {
+    /// Asks whether the reader still has access, at least once a minute. Without this, a [tail](EntityClient::tail) ends at that time.
+    ///
+    /// If `has_access` returns `false`, the subscription ends with [`Cancelled`](ErrorKind::Cancelled). It yields nothing while it waits
+    /// for the answer.
+    pub fn recheck<F>(mut self, mut has_access: impl FnMut() -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = bool> + Send + 'static,
+    {
+        let recheck: Recheck = Box::new(move || has_access().boxed());
+        self.authorisation = Some(Authorisation::new(self.environment.clone(), Some(recheck)));
+        self
+    }
 }
 
 impl<T> fmt::Debug for Subscription<T> {
@@ -42,6 +66,13 @@ impl<T> Stream for Subscription<T> {
     type Item = Result<Entry<T>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(authorisation) = &mut self.authorisation
+            && !ready!(authorisation.poll_holds(context))
+        {
+            (self.rows, self.authorisation) = (empty().boxed(), None);
+            let message = "the reader has to be authorised again: a tail ends within a minute, unless its `recheck` returns true";
+            return Poll::Ready(Some(Err(Error::new(ErrorKind::Cancelled, message))));
+        }
         let codec = self.codec;
         let decode = |(position, row)| {
             Ok(Entry {
@@ -49,9 +80,11 @@ impl<T> Stream for Subscription<T> {
                 value: codec.decode(&row)?,
             })
         };
-        self.rows
-            .poll_next_unpin(context)
-            .map(|row| Some(row?.and_then(decode)))
+        let row = ready!(self.rows.poll_next_unpin(context));
+        if row.is_none() {
+            self.authorisation = None;
+        }
+        Poll::Ready(row.map(|row| row.and_then(decode)))
     }
 }
 
@@ -91,6 +124,8 @@ impl EntityClient {
     ///
     /// It ends with [`Cancelled`](ErrorKind::Cancelled) when the entity is deleted or expires, or if that cannot be ruled out, as when
     /// the owner changes before the log exists. A [`Client`](funk::Client) is not told of deletions, so it stays with the first log that it finds.
+    ///
+    /// The user may lose access. So it ends in the same way within a minute, unless you give it a [`recheck`](Subscription::recheck).
     pub fn tail<T>(
         &self,
         kind: &str,
@@ -98,7 +133,10 @@ impl EntityClient {
         log: &Log<T>,
         start: Start,
     ) -> Subscription<T> {
-        self.follow_log(kind, key.into(), log, start, Binding::First)
+        Subscription {
+            authorisation: Some(Authorisation::new(self.environment(), None)),
+            ..self.follow_log(kind, key.into(), log, start, Binding::First)
+        }
     }
 
     fn follow_log<T>(
@@ -117,6 +155,8 @@ impl EntityClient {
         Subscription {
             rows: LogReader::new(self, name, start, binding).into_rows(),
             codec: log.codec,
+            environment: self.environment(),
+            authorisation: None,
         }
     }
 }

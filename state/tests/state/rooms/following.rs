@@ -1,17 +1,21 @@
 //! Rules E24 and E25: when an event stream ends, and what its client gets when it reconnects.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Path;
 use funk_http::{Body, ShardLayer, Sharded, key};
-use funk_state::Follow;
 use funk_state::backup::IfNotEmpty;
+use funk_state::{ErrorKind, Follow, Start};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
 use http_body_util::BodyExt;
 
 use super::subscriptions::open;
 use super::*;
 
-const MAX_AGE: Duration = Duration::from_secs(40);
+const MAX_AGE: Duration = Duration::from_secs(90);
+const MINUTE: Duration = Duration::from_secs(60);
 
 async fn follow(Path((_, how)): Path<(String, String)>, room: Snapshot<Room>) -> Follow {
     match &*how {
@@ -174,6 +178,45 @@ fn e24_a_handler_limits_the_entries_and_the_age_of_a_stream() {
             .change("a", async |mut room| POSTS.clear(&mut room))
             .await;
         assert_eq!(member.read().await, "end");
+    });
+}
+
+#[test]
+fn e24a_a_reader_is_authorised_again_within_a_minute() {
+    simulate(async {
+        let (world, _) = tapped().await;
+        let service = serve(&world);
+        world.post("a", 0..1).await;
+        let begun = tokio::time::Instant::now();
+        let ends = (0..8).map(async |_| {
+            let mut browser = Browser::open(&service, "/a/all").await;
+            assert_eq!(browser.next().await, "0");
+            let end = tokio::time::timeout(MINUTE, browser.next()).await;
+            assert_eq!(end.unwrap(), "end");
+            (begun.elapsed().as_secs(), browser)
+        });
+        let (ages, browsers): (BTreeSet<_>, Vec<_>) = join_all(ends).await.into_iter().unzip();
+        assert!(ages.len() > 2, "they reconnect together: {ages:?}");
+        world.post("a", 1..3).await;
+        for mut browser in browsers {
+            browser.reconnect().await;
+            assert_eq!(browser.read().await, "1 2");
+        }
+
+        let begun = tokio::time::Instant::now();
+        let tail = || world.client.tail("room", "a", &POSTS, Start::First);
+        let mut answers = [true, true, false].into_iter();
+        let rechecked = tail().recheck(move || std::future::ready(answers.next().unwrap()));
+        for (posts, minutes) in [(tail(), 1), (rechecked, 3)] {
+            let read = posts.map(|post| post.map(|post| post.value).map_err(|error| error.kind()));
+            let read = tokio::time::timeout(MINUTE * minutes, read.collect::<Vec<_>>());
+            let expected = [Ok(0), Ok(1), Ok(2), Err(ErrorKind::Cancelled)];
+            assert_eq!(read.await.unwrap(), expected);
+        }
+        assert!(
+            begun.elapsed() > MINUTE * 3 / 2,
+            "a recheck has had no effect"
+        );
     });
 }
 

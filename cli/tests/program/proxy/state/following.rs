@@ -72,6 +72,14 @@ fn e24_a_program_limits_the_entries_and_the_age_of_a_stream() {
         let text = follow(&proxy, "k", id, options).read_to("data: d\n\n");
         assert_eq!(fields(&text.unwrap(), "data"), expected);
     }
+    // A recorded response is replayed without the program, so it does not renew the authorisation.
+    let idempotency_key = "Idempotency-Key: a\r\n";
+    let (mut client, mut handler) = proxy.call("POST /c/k", idempotency_key);
+    change(&handler, &["POST /logs/l e"]);
+    respond_with(&mut handler, 200, &format!("funk-follow: l{brief}"));
+    client.read_to(END).unwrap();
+    let mut repeat = super::puppet::send(&proxy.http, "POST /c/k", idempotency_key, b"");
+    repeat.read().is(409, "authorisation has expired");
     for name in ["last", "not-before", "max-age"] {
         let options = format!("\r\nfunk-follow-{name}: -1");
         follow(&proxy, "k", "", &options).read().is(500, name);
