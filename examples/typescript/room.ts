@@ -58,7 +58,8 @@ async function serve(socket: WebSocket, request: IncomingMessage): Promise<void>
     void changeIfPresent((room) => setPresence(room, id));
   });
   const after = searchParams.get('after') || undefined;
-  for await (const { id, value } of rooms.tail<Post>(key, 'posts', { after, signal: closed.signal })) send(socket, { id, post: value });
+  // Anyone may read these rooms. A private one would check its members in `recheck`.
+  for await (const { id, value } of rooms.tail<Post>(key, 'posts', { after, signal: closed.signal, recheck: () => true })) send(socket, { id, post: value });
 }
 
 function close(socket: WebSocket, error: unknown): void {

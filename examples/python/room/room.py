@@ -60,8 +60,10 @@ async def leave(room: AsyncEntity, connection: str) -> None:
 
 async def forward(socket: WebSocket, room: AsyncEntity, after: str | None) -> None:
     """Every client gets the same durable events in the same order, whichever process has appended them."""
+    # Anyone may read these rooms. A private one would check its members in `recheck`.
+    events = room.log("events", Event).tail(after, on_gap=lambda: socket.send_json({"type": "gap"}), recheck=lambda: True)
     try:
-        async for entry in room.log("events", Event).tail(after, on_gap=lambda: socket.send_json({"type": "gap"})):
+        async for entry in events:
             await socket.send_json({"id": entry.id, **asdict(entry.value)})
     except LogEnded:
         await socket.close(reason="the room was deleted")

@@ -6,11 +6,12 @@ use funk_http::internal::identity::boxed;
 use funk_state::BoxError;
 use funk_state::feed::{Change, Gap, Handler, Page};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use serde_json::{Value, json};
 
 use super::CHANGES;
+use super::urls::PROXY_TOKEN;
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::upstream::Upstream;
@@ -22,11 +23,13 @@ const MAX_REASON_CHARS: usize = 256;
 
 async fn post(
     upstream: &Upstream,
+    token: &HeaderValue,
     caller: &str,
     body: String,
 ) -> Result<Response<Bytes>, BoxError> {
     let request = Request::post(HANDLERS)
         .header(CALLER, caller)
+        .header(PROXY_TOKEN, token)
         .header(CONTENT_TYPE, "application/json")
         .header(CONTENT_LENGTH, body.len())
         .extension(FromProxy)
@@ -37,22 +40,22 @@ async fn post(
 }
 
 /// `None` if the program is down or fails. One that does not know the request has no handlers.
-pub(super) async fn discover(upstream: Upstream) -> Option<Vec<Handler>> {
-    let response = post(&upstream, "readers", String::new()).await.ok();
+pub(super) async fn discover(upstream: Upstream, token: HeaderValue) -> Option<Vec<Handler>> {
+    let response = post(&upstream, &token, "readers", String::new()).await.ok();
     let response = response.filter(|response| !response.status().is_server_error())?;
     let declared: Value = serde_json::from_slice(response.body()).unwrap_or_default();
     let readers = declared["readers"].as_array().into_iter().flatten();
     Some(
         readers
-            .map(|reader| handler(upstream.clone(), reader))
+            .map(|reader| handler(upstream.clone(), token.clone(), reader))
             .collect(),
     )
 }
 
-fn handler(upstream: Upstream, declared: &Value) -> Handler {
+fn handler(upstream: Upstream, token: HeaderValue, declared: &Value) -> Handler {
     let name = declared["name"].as_str().unwrap_or_default().to_owned();
     let handler = Handler::new(name.clone(), move |page| {
-        post_page(upstream.clone(), encode(&name, &page))
+        post_page(upstream.clone(), token.clone(), encode(&name, &page))
     });
     let kinds = declared["kinds"].as_array().into_iter().flatten();
     let handler = kinds.filter_map(Value::as_str).fold(handler, Handler::kind);
@@ -80,8 +83,8 @@ fn encode(reader: &str, page: &Page) -> String {
     )
 }
 
-async fn post_page(upstream: Upstream, page: String) -> Result<(), BoxError> {
-    let response = post(&upstream, "changes", page).await?;
+async fn post_page(upstream: Upstream, token: HeaderValue, page: String) -> Result<(), BoxError> {
+    let response = post(&upstream, &token, "changes", page).await?;
     if !response.status().is_success() {
         let reason = String::from_iter(
             String::from_utf8_lossy(response.body())

@@ -29,7 +29,7 @@ use super::operation::Operation;
 use super::session::{Phase, Session};
 use super::slots::{Slot, Slots, slot_key};
 use super::trace::Trace;
-use super::urls::{self, Call, Urls};
+use super::urls::{self, Call, PROXY_TOKEN, Urls};
 use super::{CHANGES, STATE, VALUE};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
@@ -228,6 +228,8 @@ impl Program {
         };
         session.upload = request.extensions_mut().remove::<Upload>();
         request.headers_mut().insert(STATE, session.url.header());
+        let token = self.urls.proxy_token.clone();
+        request.headers_mut().insert(PROXY_TOKEN, token);
         request.extensions_mut().insert(lifetime.clone());
         session.trace = Trace::of(request.headers());
         let is_for_sdk = request.uri().path() == HANDLERS;

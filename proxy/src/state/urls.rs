@@ -5,10 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use axum::response::{IntoResponse, Response};
 use funk::runtime::Environment;
 use funk_state::Entities;
 use funk_state::internal::blob::KindName;
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue, StatusCode};
+use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +22,8 @@ use super::waits::Outcomes;
 use crate::error::StartError;
 use crate::files::Files;
 
+/// Request header: proves to the program that the request is from its proxy.
+pub(super) const PROXY_TOKEN: HeaderName = HeaderName::from_static("funk-token");
 /// Begins each token. An earlier release passes on a client's headers, so the SDKs could not trust one that named the version. The
 /// released SDKs for Python and TypeScript together accept no other path than 32 hexadecimal digits.
 const VERSION: u128 = 0xf000_0002;
@@ -40,6 +44,9 @@ pub(super) struct Urls {
     handlers: Handlers,
     /// The token of `--state-url-file`. Without that flag nobody learns it.
     pub(super) secret: u128,
+    /// The value of [`PROXY_TOKEN`]: a URL that ends in the digest of the secret one, and reaches no state. So a program can check it
+    /// with the file of `--state-url-file`, or else by [requesting it](Self::confirm).
+    pub(super) proxy_token: HeaderValue,
     pub(super) files: Arc<Files>,
     /// Weak, because their handlers hold these URLs.
     entities: OnceLock<Weak<Entities>>,
@@ -91,10 +98,13 @@ impl Urls {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed)?;
         let _ = socket2::SockRef::from(&listener).listen(BACKLOG);
+        let prefix = format!("http://{}/", listener.local_addr().map_err(failed)?);
+        let secret = new_token();
         let urls = Self {
-            prefix: format!("http://{}/", listener.local_addr().map_err(failed)?),
+            proxy_token: proxy_token(&prefix, &url(&prefix, secret)),
+            prefix,
             handlers,
-            secret: new_token(),
+            secret,
             files,
             entities: OnceLock::new(),
             sessions: Mutex::default(),
@@ -121,8 +131,14 @@ impl Urls {
     }
 
     pub(super) fn url(&self, token: u128) -> HeaderValue {
-        HeaderValue::try_from(format!("{}{token:032x}", self.prefix))
-            .expect("an address and digits are valid")
+        url(&self.prefix, token)
+    }
+
+    /// The response to a request for the proxy's token. Its header tells it from that of a server that accepts every path.
+    pub(super) fn confirm(&self, path: &str) -> Option<Response> {
+        let digest = &self.proxy_token.as_bytes()[self.prefix.len()..];
+        (path.strip_prefix('/')?.as_bytes() == digest)
+            .then(|| (StatusCode::NO_CONTENT, [(PROXY_TOKEN, "valid")]).into_response())
     }
 
     /// The session behind a token, and the handlers of its kind.
@@ -142,6 +158,16 @@ impl Urls {
             None => Duration::from_nanos(Environment::current().wall_nanos()),
         }
     }
+}
+
+fn url(prefix: &str, token: u128) -> HeaderValue {
+    HeaderValue::try_from(format!("{prefix}{token:032x}")).expect("an address and digits are valid")
+}
+
+fn proxy_token(prefix: &str, secret_url: &HeaderValue) -> HeaderValue {
+    let digest = Sha256::digest(secret_url.as_bytes());
+    let digits = String::from_iter(digest.iter().map(|byte| format!("{byte:02x}")));
+    HeaderValue::try_from(format!("{prefix}{digits}")).expect("an address and digits are valid")
 }
 
 #[allow(

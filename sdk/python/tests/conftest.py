@@ -1,5 +1,6 @@
 """One real node for each framework. Tests share it, each with a key of its own."""
 
+import hashlib
 import os
 import random
 import socket
@@ -22,7 +23,7 @@ hypothesis.settings.load_profile("repeatable")
 PATIENT = "--hang-timeout 60"
 ROUTES = ["/inline state=inline", "/table state=inline", "/carts/{key} kind=cart state=inline", "/misplaced/*/{key} kind=cart"]
 ROUTES += ["/wallets/{key} kind=wallet", "/bills/{key} kind=bill", "/tills/{key} kind=till"]
-FLAGS = "--key path:1 --shards 16 --feed 64 " + " ".join(f"--route '{route}'" for route in ROUTES)
+FLAGS = "--key path:1 --shards 16 --feed 64 --trusted-proxies 127.0.0.1 " + " ".join(f"--route '{route}'" for route in ROUTES)
 COMMANDS = {
     "fastapi": "--timer /timer --inbox /inbox --job /job -- uvicorn on_fastapi:app --port {port} --log-level warning",
     "flask": "-- gunicorn on_flask:app --threads 2 --bind 127.0.0.1:{port} --no-control-socket",
@@ -67,6 +68,15 @@ def fastapi(servers: dict[str, Cluster]) -> Cluster:
 @pytest.fixture(params=COMMANDS)
 def server(servers: dict[str, Cluster], request: pytest.FixtureRequest) -> Cluster:
     return servers[request.param]
+
+
+@pytest.fixture
+def token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The `funk-token` with which the test takes the place of the proxy."""
+    secret = f"http://127.0.0.1:0/f0000002{random.randbytes(12).hex()}"
+    (tmp_path / "state-url").write_text(secret)
+    monkeypatch.setenv("FUNK_STATE_URL_FILE", str(tmp_path / "state-url"))
+    return f"http://127.0.0.1:0/{hashlib.sha256(secret.encode()).hexdigest()}"
 
 
 @pytest.fixture

@@ -98,6 +98,12 @@ async def connect(socket: WebSocket, room: Room, user: SignedIn) -> None:
         await room.commit()
 
 
+async def forward(socket: WebSocket, room: Room, user: str, after: str | None) -> None:
+    members = room.snapshot.map("members", bool)
+    async for entry in room.log("posts", str).tail(after, recheck=lambda: members.get(user)):
+        await socket.send_json([entry.id, entry.value])
+
+
 def messages(order: AsyncEntity[Order]) -> None:
     order.send(stock, "tea", Reserve(2))
     order.set_timer("unpaid", after=900)

@@ -39,16 +39,16 @@ def test_mistakes_are_rejected_at_the_start() -> None:
         FunkMiddleware(lambda *_: [], [first, second])
 
 
-def post_page(kind: Kind[Cart], *values: object) -> int:
+def post_page(token: str, kind: Kind[Cart], *values: object) -> int:
     """Posts as the proxy does, and returns the status."""
     changes = [{"type": "value", "kind": kind.name, "key": "ann", "time_ms": 0, "position": "", "text": json.dumps(value)} for value in values]
     page = {"reader": "copy", "reset": False, "gap": None, "epoch": "1", "changes": changes}
     with httpx2.Client(transport=httpx2.WSGITransport(FunkMiddleware(lambda *_: [], [kind]))) as client:
-        return client.post("http://localhost/.funk", headers={"funk-caller": "changes"}, json=page).status_code
+        return client.post("http://localhost/.funk", headers={"funk-caller": "changes", "funk-token": token}, json=page).status_code
 
 
 @pytest.mark.parametrize("form", ["plain", "async", "decorated"])
-def test_a_page_is_rejected_while_the_handler_has_an_earlier_one(form: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_page_is_rejected_while_the_handler_has_an_earlier_one(form: str, token: str, caplog: pytest.LogCaptureFixture) -> None:
     carts, has_begun, may_end = Kind("cart", Cart), threading.Event(), threading.Event()
 
     def plain(_: ChangePage[Cart]) -> None:
@@ -64,17 +64,17 @@ def test_a_page_is_rejected_while_the_handler_has_an_earlier_one(form: str, capl
 
     carts.on_changes("copy")({"plain": plain, "async": awaited, "decorated": decorated}[form])
     with ThreadPoolExecutor() as pool:
-        first = pool.submit(post_page, carts)
+        first = pool.submit(post_page, token, carts)
         has_begun.wait()
-        second = post_page(carts)
+        second = post_page(token, carts)
         may_end.set()
-    assert (first.result(), second, post_page(carts)) == (204, 500, 204)
+    assert (first.result(), second, post_page(token, carts)) == (204, 500, 204)
     assert "still busy" in caplog.text
 
 
-def test_a_value_that_cannot_be_decoded_names_its_entity(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_value_that_cannot_be_decoded_names_its_entity(token: str, caplog: pytest.LogCaptureFixture) -> None:
     carts = Kind("cart", Cart)
     carts.on_changes("copy")(lambda page: page.changes[0].value)
-    assert post_page(carts, 7) == 500
+    assert post_page(token, carts, 7) == 500
     assert "in a change of cart 'ann'" in caplog.text
-    assert post_page(carts, {"items": []}, 7) == 204
+    assert post_page(token, carts, {"items": []}, 7) == 204

@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _backlog, _wire, transaction
+from funk_cluster import FunkError, Log, LogEnded, LogTrimmed, _backlog, _collections, _wire, transaction
 from funk_cluster.testing import Cluster, start
 from websockets import ConnectionClosed, InvalidStatus
 from websockets.asyncio.client import ClientConnection, connect
@@ -60,6 +60,32 @@ def test_a_waiting_reader_ends_when_its_entity_expires(key: str) -> None:
     post(key, "ours")
     with pytest.raises(LogEnded):
         asyncio.run(read())
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_tail_ends_unless_its_reader_is_authorised_again(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read_as_member() -> None:
+        async with transaction(key) as room:
+            room.map("members", bool).put("bob", True)
+            await room.commit()
+            members = room.snapshot.map("members", bool)
+            async for entry in room.log("posts", str).tail(recheck=lambda: members.get("bob")):
+                seen.append(entry.value)
+                if entry.value == "b":
+                    room.map("members", bool).delete("bob")
+                    await room.commit()
+
+    # Each entry needs a new authorisation.
+    monkeypatch.setattr(_collections, "MIN_READER_AGE", 0)
+    monkeypatch.setattr(_collections, "MAX_READER_AGE", 0)
+    posts, seen = post(key, "a", "b", "c"), list[str]()
+    last = next(posts.tail(recheck=lambda: True))
+    for reading in (posts.tail(), posts.tail(last.id, recheck=lambda: False), post(f"{key}-quiet").tail()):
+        with pytest.raises(LogEnded, match="recheck"):
+            next(reading)
+    with pytest.raises(LogEnded, match="recheck"):
+        asyncio.run(read_as_member())
+    assert seen == ["a", "b"]
 
 
 @pytest.mark.usefixtures("outside")

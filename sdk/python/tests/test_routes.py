@@ -23,8 +23,9 @@ users = Kind("user", int)
 
 
 @pytest.fixture
-def app() -> FastAPI:
+def app(token: str) -> FastAPI:
     install(app := FastAPI(), [users])
+    app.state.token = token
     return app
 
 
@@ -35,6 +36,7 @@ async def nothing() -> None:
 def statuses(app: FastAPI, path: str, *keys: str) -> list[int]:
     """Sends the headers of a proxy. Nothing uses the state URL, because the handlers neither read nor write."""
     headers = {"funk-state": "http://127.0.0.1:0/f0000002", "funk-epoch": "1", "funk-kind": "user", "funk-caller": "client"}
+    headers["funk-token"] = app.state.token
     return [TestClient(app).get(path.format(key), headers=headers | {"funk-key": key, "x-user": key}).status_code for key in keys]
 
 

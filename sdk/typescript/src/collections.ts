@@ -119,6 +119,7 @@ export class LogReader<T> extends Collection<T, Entries> {
    * The durable entries, each once and in order, until `signal`, or else that of the entity, aborts. A transaction may return this.
    *
    * Throws `LogEnded` when the entity that the handler or transaction has seen is deleted, and `LogTrimmed` after a gap.
+   * It also throws `LogEnded` within a minute, unless `recheck` approves the reader.
    */
   tail({ signal = this.session.controller.signal, ...options }: TailOptions = {}): AsyncGenerator<Entry<T>> {
     return tail(this.#source, { ...options, signal }, () => this.#requireUnlocked());

@@ -3,6 +3,8 @@
 import { connect, type Socket } from 'node:net';
 
 const MAX_IDLE_CONNECTIONS = 256;
+/** Shorter than the proxy's, which could otherwise close a connection just as it is reused. */
+export const IDLE_TIMEOUT_MS = 60_000;
 const MAX_HEAD_BYTES = 16 << 10;
 const HEAD_END = '\r\n\r\n';
 
@@ -43,6 +45,7 @@ class Connection {
     const hangUp = () => this.#close(Object.assign(new Error('socket hang up'), { code: 'ECONNRESET' }));
     this.#socket = connect({ host: '127.0.0.1', port: Number(port), noDelay: true });
     this.#socket.on('error', (error) => this.#close(error)).on('end', hangUp).on('close', hangUp);
+    this.#socket.setTimeout(IDLE_TIMEOUT_MS).on('timeout', () => this.#exchange ?? this.#close());
     this.#socket.on('data', (chunk: Buffer) => {
       try {
         this.#receive(chunk);

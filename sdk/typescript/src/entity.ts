@@ -360,8 +360,8 @@ export class Entity<T = unknown> {
   /**
    * Replaces the body of a 2xx response with a log as server-sent events: from its start, or from its `last` entries.
    *
-   * The client gets no entry with an index below `notBefore`. The stream ends with the entity, or after `maxAge` seconds. The client
-   * then reconnects, and is authorised again.
+   * The client gets no entry with an index below `notBefore`. The stream ends with the entity, or after `maxAge` seconds, which is
+   * under a minute by default. The client then reconnects, and is authorised again.
    */
   follow(name: string, { last, notBefore, maxAge }: { last?: number; notBefore?: number; maxAge?: number } = {}): void {
     this.#session.checkOpen();

@@ -8,6 +8,7 @@ import { Entity } from './entity.js';
 import { contentTypeOf, FunkError, isForClient, PlatformError } from './error.js';
 import { Head, serverHead } from './head.js';
 import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
+import { checkTokenByFile, ForeignRequest, requireOwnProxy, type Peer } from './own-proxy.js';
 import { isV2 } from './protocol.js';
 import { Session } from './session.js';
 
@@ -38,9 +39,30 @@ function required(headers: AnyHeaders, name: string): string {
   throw new FunkError(500, `the request has no ${name}; send it through "funk dev" or "funk proxy --state", with a key where --key or --route expects it`);
 }
 
-/** The key and the epoch of a request, such as the upgrade to a WebSocket, for later calls of `transaction`. */
-export function ownership(headers: AnyHeaders): { key: string; epoch: string } {
+export function identityOf(headers: AnyHeaders): { key: string; epoch: string } {
   return { key: decodeURIComponent(required(headers, 'funk-key')), epoch: required(headers, 'funk-epoch') };
+}
+
+/**
+ * The key and the epoch of a request, such as the upgrade to a WebSocket, for later calls of `transaction`.
+ *
+ * Throws a `FunkError` with status 403 if the request is not from the proxy of FUNK_STATE_URL_FILE.
+ */
+export function ownership(headers: AnyHeaders): { key: string; epoch: string } {
+  const identity = identityOf(headers);
+  // Without the file no transaction can follow.
+  checkTokenByFile(header(headers, 'funk-token'));
+  return identity;
+}
+
+/** The connection of a request, if a server of `node:http` has accepted it. */
+export function peerOf(request: IncomingMessage | Request): Peer {
+  return 'socket' in request ? request.socket : serverHead(header(request.headers, 'funk-state') ?? '')?.response.socket;
+}
+
+/** Fails if a request has a state URL, and is not from the program's own proxy. */
+function admit(request: IncomingMessage | Request): Promise<void> | undefined {
+  return header(request.headers, 'funk-state') === undefined ? undefined : requireOwnProxy(peerOf(request), header(request.headers, 'funk-token'));
 }
 
 /** A proxy without kinds passes on a client's `funk-kind`. */
@@ -55,7 +77,7 @@ export function verify<T>(headers: AnyHeaders, { definition, key, isPosted }: Ex
   if (!isKey(key)) throw new FunkError(500, `the handler of the kind ${name} has no key; check the name of its parameter`);
   if (header(headers, 'funk-state') === undefined) throw new FunkError(500, `the request has no entity; send it through "funk dev" or "funk proxy --state", and ${hint}`);
   if (kindOf(headers) !== name) throw new FunkError(500, `the handler is for the kind ${name}, but the proxy has used ${kindOf(headers)}; ${hint}`);
-  const written = ownership(headers).key;
+  const written = identityOf(headers).key;
   if (!isPosted) definition.checkKey(written);
   if (Number.isNaN(key)) throw new NoncanonicalKey();
   if (written === String(key)) return;
@@ -67,7 +89,7 @@ export function verify<T>(headers: AnyHeaders, { definition, key, isPosted }: Ex
 export function open<T>(request: Incoming, response: ServerResponse | undefined, expected?: Expected<T>) {
   const get = (name: string) => header(request.headers, name);
   if (expected) verify(request.headers, expected);
-  const [identity, url] = [ownership(request.headers), required(request.headers, 'funk-state')];
+  const [identity, url] = [identityOf(request.headers), required(request.headers, 'funk-state')];
   const own = serverHead(url);
   const existing = request[SESSION] ?? own?.session;
   const session = (request[SESSION] = existing ?? new Session(url, 'request', get('funk-value'), own !== undefined));
@@ -123,11 +145,13 @@ function fail(response: ServerResponse, error: unknown): void {
   response.writeHead(500, { 'content-length': 0 }).end();
 }
 
-const isClientMistake = (error: unknown) => error instanceof WrongCaller || error instanceof NoncanonicalKey;
+const isClientMistake = (error: unknown) => error instanceof ForeignRequest || error instanceof WrongCaller || error instanceof NoncanonicalKey;
 
-/** Opens the entity and runs its handler. Responds to a wrong caller or spelling, and throws all other errors. */
+/** Opens the entity and runs its handler. Responds to a wrong sender, caller or spelling, and throws all other errors. */
 export async function serveNode<T, R>(request: IncomingMessage, response: ServerResponse, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R) {
   try {
+    const admitting = admit(request);
+    if (admitting) await admitting;
     const { session, entity } = open<T>(request, response, expected);
     return await runHandler(session, () => handler(entity));
   } catch (error) {
@@ -167,6 +191,8 @@ export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage
 
 export async function serveFetch<T, R extends Response>(request: Request, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
   try {
+    const admitting = admit(request);
+    if (admitting) await admitting;
     const { session, entity, isFirst } = open<T>(request, undefined, expected);
     return await runHandler(session, async () => {
       const response = await session.untilResponse(() => handler(entity));

@@ -248,6 +248,7 @@ export class Kind<T = unknown> {
    * The durable entries of an entity's log, each once and in order, until the signal aborts. It works on any node.
    *
    * Throws `LogEnded` when the entity is deleted, and `LogTrimmed` after a gap.
+   * It also throws `LogEnded` within a minute, unless `recheck` approves the reader.
    */
   tail<V>(key: Key, log: string, { codec = json, ...options }: TailOptions & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
     return tail({ session: running.getStore(), kind: this.name, key: this.definition.checkKey(key), log, codec }, options);

@@ -8,14 +8,15 @@ import { json } from './codecs.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
 import { isExcused } from './failures.js';
-import { header, kindOf, open, ownership, runHandler, type AnyHeaders } from './handlers.js';
+import { header, identityOf, kindOf, open, peerOf, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
 import type { Kind } from './kind.js';
 import { decodeMessage, decodeRejection, REJECTED, UNREAD } from './messages.js';
+import { ForeignRequest, requireLocal, requireOwnProxy } from './own-proxy.js';
 import { bodyOf, checkName } from './protocol.js';
 import { declareRoutes, type Endpoint } from './routes.js';
 import type { Session } from './session.js';
-import { contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
+import { contentForCaller, contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
 
 /** A kind with any type of value. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- Kind is invariant in its type.
@@ -75,7 +76,7 @@ async function handleMessage(definition: Definition<unknown>, session: Session, 
 }
 
 async function run(definition: Definition<unknown>, caller: string, { request, response, read, respond }: Exchange): Promise<void> {
-  const { session, origin, entity } = open(request, response, { definition, key: ownership(request.headers).key, isPosted: true });
+  const { session, origin, entity } = open(request, response, { definition, key: identityOf(request.headers).key, isPosted: true });
   const attempt = caller === 'job' ? openAttempt(definition, session, request.headers, entity.jobName ?? '') : undefined;
   const job = attempt && new Job(session, origin, definition, attempt);
   // A shutdown must not count as a crash of the job.
@@ -108,7 +109,7 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
     const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
     if (status >= 500) console.error(error);
     // The copy of a step's error may throw for the properties that `contentOf` reads.
-    const { text, isJson } = job ? { text: reasonOf(error), isJson: false } : await contentOf(error);
+    const { text, isJson } = job ? { text: reasonOf(error), isJson: false } : await (caller === 'call' ? contentForCaller : contentOf)(error);
     const headers = { ...(isRejected && { 'funk-rejected': 'true' }), ...(isJson && caller === 'call' && { 'content-type': 'application/json' }) };
     if (!entity.signal.aborted) respond(status, text, headers);
   } finally {
@@ -149,12 +150,16 @@ export class Registry {
     const kind = kindOf(request.headers);
     const definition = this.#definitions.get(kind);
     try {
+      // These two run no handler. `funk routes` has no token, and a proxy would take a refusal for an empty list.
+      const isListing = caller === 'routes' || caller === 'readers';
+      const admitting = isListing ? void requireLocal(peerOf(request)) : requireOwnProxy(peerOf(request), header(request.headers, 'funk-token'));
+      if (admitting) await admitting;
       if (caller === 'routes') respond(200, JSON.stringify({ routes: this.#routes() }));
       else if (caller === 'readers' || caller === 'changes') await this.#serveFeed(caller, exchange);
       else if (definition) await run(definition, caller, exchange);
       else respond(caller === 'job' ? EXCUSED : 500, `the program has no kind ${kind}; pass it to attach() or attachFetch()`);
     } catch (error) {
-      respond(500, reasonOf(error));
+      respond(error instanceof ForeignRequest ? error.status : 500, reasonOf(error));
     }
   }
 

@@ -1,7 +1,7 @@
 // The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
 import { readFileSync } from 'node:fs';
 import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
-import { post } from './connections.js';
+import { IDLE_TIMEOUT_MS, post } from './connections.js';
 import { CalleeError, FunkError, PlatformError } from './error.js';
 
 const MAX_BATCH_BYTES = 2 << 20;
@@ -17,7 +17,7 @@ export type Reply = Body & { status: number };
 
 // An agent of our own, because the global one may lead to HTTP_PROXY. It has no limit on sockets: calls that wait for a lock must
 // not block the lock's holder.
-const agent = new Agent({ keepAlive: true });
+const agent = new Agent({ keepAlive: true, timeout: IDLE_TIMEOUT_MS });
 
 export interface RequestOptions {
   body?: string;

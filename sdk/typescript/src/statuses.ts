@@ -49,3 +49,9 @@ export async function contentOf(error: unknown): Promise<{ text: string; isJson:
   const type = body ? res?.headers.get('content-type') : error instanceof FunkError ? contentTypeOf(error) : undefined;
   return { text: body || reasonOf(error), isJson: /^application\/([\w.-]+\+)?json\b/.test(type ?? '') };
 }
+
+/** What the caller of a handler learns of its error. Frameworks show that to clients, so the text of an unexpected one stays in the log. */
+export async function contentForCaller(error: unknown): ReturnType<typeof contentOf> {
+  if (error instanceof FunkError || (statusOf(error) ?? 500) !== 500) return contentOf(error);
+  return { text: `the handler threw ${error instanceof Error ? error.name : 'an exception'}; see the program's log`, isJson: false };
+}

@@ -6,13 +6,21 @@ import { PlatformError } from './error.js';
 import { address, bodyOf, checkName, query, request, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
-/** The entity of a log was deleted or has expired, or that cannot be ruled out. Authorise the reader again. The status is 410. */
+const WAIT_SECONDS = 20;
+/** How long the authorisation of a tail's reader lasts. It varies, so that readers do not reconnect together. */
+const [MIN_READER_AGE_MS, MAX_READER_AGE_MS] = [35_000, 55_000];
+
+/**
+ * The entity of a log was deleted or has expired, or that cannot be ruled out. Or the reader's authorisation has expired.
+ *
+ * Authorise the reader again. The status is 410.
+ */
 export class LogEnded extends PlatformError {
   /** The name of the error's class. */
   override readonly name = 'LogEnded';
 
-  constructor() {
-    super(410, 'the entity of this log has ended; authorise the reader again');
+  constructor(message = 'the entity of this log has ended; authorise the reader again') {
+    super(410, message);
   }
 }
 
@@ -34,10 +42,15 @@ export interface TailOptions {
   signal?: AbortSignal;
   /** Called if entries were deleted before they were read; the oldest entry follows. Without it, `LogTrimmed` is thrown. */
   onGap?: (() => unknown) | undefined;
+  /**
+   * Says whether the reader still has access. A tail calls it at least once a minute, and throws `LogEnded` unless the result is truthy.
+   * Without it, a tail throws `LogEnded` at that time, except in a job.
+   */
+  recheck?: (() => unknown) | undefined;
 }
 
 /** The options of one wait for entries. */
-export interface WaitOptions extends TailOptions {
+export interface WaitOptions extends Omit<TailOptions, 'recheck'> {
   /** In seconds: 20 by default, and at most 60. */
   timeout?: number;
 }
@@ -76,17 +89,49 @@ export async function wait<T>(source: Source<T>, options: WaitOptions): Promise<
   return gap && cursor && entries.length === 0 ? (await readPage(source, cursor, options)).entries : entries;
 }
 
+/** How long the reader of a tail may continue without a new check. */
+class Authorisation {
+  #expires = Infinity;
+
+  constructor(
+    session: Session | undefined,
+    private readonly recheck: TailOptions['recheck'],
+  ) {
+    // A job reads for no client.
+    if (recheck || !session?.currentTry) this.#renew();
+  }
+
+  #renew(): void {
+    this.#expires = performance.now() + MIN_READER_AGE_MS + Math.random() * (MAX_READER_AGE_MS - MIN_READER_AGE_MS);
+  }
+
+  get waitSeconds(): number {
+    return Math.max(0, Math.min(WAIT_SECONDS, Math.ceil(this.#expires - performance.now()) / 1000));
+  }
+
+  async check(): Promise<void> {
+    if (performance.now() < this.#expires) return;
+    this.#renew();
+    if (!(await this.recheck?.())) throw new LogEnded('the reader has to be authorised again: a tail ends within a minute, unless its recheck returns true');
+  }
+}
+
 /** Ends without an error when the signal aborts. `beforeWait` throws if the log cannot grow. A reader without it does not depend on its session. */
-export async function* tail<T>(source: Source<T>, { after, signal, onGap }: TailOptions, beforeWait?: () => void): AsyncGenerator<Entry<T>> {
+export async function* tail<T>(source: Source<T>, { after, signal, onGap, recheck }: TailOptions, beforeWait?: () => void): AsyncGenerator<Entry<T>> {
   let cursor = firstCursor(source);
+  const authorisation = new Authorisation(source.session, recheck);
   for (let isFirst = true; !signal?.aborted; isFirst = false) {
+    await authorisation.check();
     beforeWait?.();
     // The first request does not wait, because its retry could bind the reader to a later entity.
-    const page = await readPage(source, cursor, { after, signal, onGap, timeout: isFirst ? 0 : undefined }).catch((error: unknown) => {
+    const page = await readPage(source, cursor, { after, signal, onGap, timeout: isFirst ? 0 : authorisation.waitSeconds }).catch((error: unknown) => {
       if (!signal?.aborted) throw error;
     });
     if (!page) return;
-    yield* page.entries;
+    for (const entry of page.entries) {
+      await authorisation.check();
+      yield entry;
+    }
     after = page.entries.at(-1)?.id ?? after;
     cursor = page.cursor ?? cursor;
     if (!beforeWait) source = { ...source, session: undefined };

@@ -73,7 +73,7 @@ export class Cluster {
   private constructor(
     /** The address in front of all nodes. */
     readonly url: string,
-    /** The address of the console. */
+    /** The URL of the console. It contains the console's token. */
     readonly console: string,
     /**
      * Ends the processes that `start` has started, and deletes their data. Call it in `after` or `afterAll`, or use `await using`.

@@ -92,6 +92,7 @@ const app = express().use(paymentRoutes, routes, express.json({ strict: false })
 // Timers, messages and jobs must pass none of this.
 app.use((request, response, next) => (request.get('via') ? next() : response.redirect('https://test/')));
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
+app.post('/cart/:key/token', (request, response) => response.json(request.headers['funk-token']));
 for (const kind of [users, carts, stock, notes, accounts, unattached]) app.all(`/${kind.name}/:key/:action`, kind.nodeHandler('key', run));
 app.post('/account/:key/old/:action', oldAccounts.nodeHandler('key', run));
 app.post('/account/:key/untyped/:action', nodeHandler(run));
@@ -115,6 +116,18 @@ const keyless = {
       await cart.update((owner = 'ann') => owner);
       return cart.log('events').tail();
     });
+  },
+  /** A minute passes after each entry. */
+  async readSlowly({ key, answers }) {
+    const [read, now] = [[], performance.now.bind(performance)];
+    performance.now = () => now() + read.length * 60_000;
+    try {
+      for await (const { value } of carts.tail(key, 'events', { recheck: answers && (async () => answers.shift()) })) read.push(value);
+    } catch (error) {
+      return [...read, error.name];
+    } finally {
+      delete performance.now;
+    }
   },
   advance: (key) => outcome(readers[key].next().then(({ value }) => value.value)),
   /** One is too large to commit, and one has an old epoch. */

@@ -4,6 +4,7 @@ import { spawnSync } from 'node:child_process';
 import { test } from 'node:test';
 import { startCluster, until } from './cluster.mjs';
 import { testOrders } from './orders.checks.mjs';
+import { testOwnProxy } from './own-proxy.checks.mjs';
 import { testPayments } from './payments.checks.mjs';
 
 const routes = ['user', 'cart', 'stock', 'note', 'account', 'unattached', 'order', 'process'].flatMap((kind) => ['--route', `/${kind}/{key} kind=${kind}`]);
@@ -16,6 +17,8 @@ async function take(count, cart) {
   const found = [];
   for await (const { value } of client.follow(`/cart/${cart}/follow`)) if (found.push(value) === count) return found;
 }
+
+testOwnProxy(() => post('/cart/any/token'));
 
 test('two kinds keep one key apart', async () => {
   await post('/user/42/set', 'Ann');
@@ -184,6 +187,12 @@ test('the tail of a transaction reads only the entity that it has seen or create
     await recreate(key);
     assert.deepEqual(await post('/keyless/advance', key), ['LogEnded', 410], key);
   }
+});
+
+test('a tail ends unless its reader is authorised again', async () => {
+  for (const entry of 'abcd') await post('/cart/rechecked/record', entry);
+  assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked' }), ['a', 'LogEnded']);
+  assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked', answers: [true, true, false] }), ['a', 'b', 'c', 'LogEnded']);
 });
 
 test('tail and wait report a gap', async () => {

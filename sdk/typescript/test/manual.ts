@@ -145,6 +145,11 @@ export function sockets(socket: EventEmitter & { close(code: number): void }, re
   }, { epoch }).catch(() => socket.close(1011)));
 }
 
+export async function forward(socket: { send(text: string): void }, key: string, user: string, after: string | undefined, signal: AbortSignal) {
+  const recheck = () => rooms.transaction(key, (room) => room.snapshot.map('members').get(user));
+  for await (const entry of rooms.tail(key, 'posts', { after, signal, recheck })) socket.send(JSON.stringify(entry));
+}
+
 export async function limits(job: Job, send: (id: string) => Promise<void>, tenant: string) {
   const mail = new Limit('mail', { concurrency: 10, perKey: 2, rate: [100, 60] });
   await job.step('send', send, { limit: mail.key(tenant) });

@@ -28,6 +28,11 @@ export function testPayments({ client, url }) {
       assert.deepEqual([response.status, await post(`/wallet/${key}/runs`), await post(`/wallet/${key}/get`)], [expected, 1, null]);
     }));
 
+  test('the text of an unexpected error does not reach the caller', () =>
+    forAll([['client', 404], ['hono', 500]], async (key, how) => {
+      await assert.rejects(post(`/payer/${key}/callThrow`, how), { status: 500, message: /^the handler threw \w+; see the program's log$/ });
+    }));
+
   test("Hono responds with a handler's FunkError, and with the body of a callee's exception", async () => {
     await assert.rejects(post('/payer/4/hono/refuse'), { status: 409, message: 'refused' });
     assert.equal(await post('/payer/4/get'), null);

@@ -6,6 +6,7 @@ import { createServer } from 'node:net';
 import { after, afterEach, before, describe, test } from 'node:test';
 import { Cluster } from 'funk-cluster/testing';
 import { until } from './cluster.mjs';
+import { issueToken } from './token.mjs';
 
 const bun = [`node_modules/@oven/bun-${process.platform}-${process.arch.replace('arm64', 'aarch64')}/bin/bun`, '--no-install'];
 const COMMANDS = {
@@ -84,14 +85,15 @@ for (const [name, command] of Object.entries(COMMANDS)) {
 
     // This test takes the place of the proxy, to see the response.
     test('SIGTERM ends the program, and its job uses up no attempt', async (t) => {
-      const PORT = await freePort();
+      const [PORT, token] = [await freePort(), issueToken(t)];
       const program = spawn(command[0], command.slice(1), { cwd: process.env.SERVERS, env: { ...process.env, PORT }, stdio: 'ignore' });
       t.after(() => program.kill('SIGKILL'));
       const exited = once(program, 'exit');
       const url = `http://127.0.0.1:${PORT}`;
       await until(() => fetch(url).then((response) => response.blob(), () => {}));
       const headers = { 'funk-job': 'terminate', 'funk-kind': 'cart', 'funk-key': 'a', 'funk-epoch': '1', 'funk-state': `${url}/${'f0000002'.padEnd(32, '0')}` };
-      assert.equal((await fetch(`${url}/.funk`, { method: 'POST', headers })).status, 501);
+      assert.equal((await fetch(`${url}/.funk`, { method: 'POST', headers })).status, 403);
+      assert.equal((await fetch(`${url}/.funk`, { method: 'POST', headers: { ...headers, 'funk-token': token } })).status, 501);
       await exited;
     });
 

@@ -7,6 +7,7 @@ import fc from 'fast-check';
 import { attach, Kind } from 'funk-cluster';
 import { encodeTerm, escapeTerm, unescapeBytes } from '../dist/terms.js';
 import { SEED } from './seed.mjs';
+import { issueToken } from './token.mjs';
 
 const RUNS = { seed: SEED, numRuns: 1000 };
 const compare = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
@@ -86,9 +87,10 @@ test('an older proxy is named as the cause', async (t) => {
   await once(server.listen(0, '127.0.0.1'), 'listening');
   t.after(() => server.close().closeAllConnections());
   const url = `http://127.0.0.1:${server.address().port}`;
+  const token = issueToken(t);
   for (const [at, name] of Object.keys(uses).entries()) {
     // Such a proxy does not set funk-failure, so it cannot be trusted.
-    const headers = { 'funk-state': `${url}/${String(at).padStart(32, '0')}`, 'funk-key': 'key', 'funk-epoch': '1', 'funk-job': `use:${name}`, 'funk-failure': 'forged' };
+    const headers = { 'funk-token': token, 'funk-state': `${url}/${String(at).padStart(32, '0')}`, 'funk-key': 'key', 'funk-epoch': '1', 'funk-job': `use:${name}`, 'funk-failure': 'forged' };
     const response = await fetch(`${url}/job`, { method: 'POST', headers });
     assert.match(`${name}: ${response.status} ${await response.text()}`, /500 .* need a newer proxy; upgrade it/);
   }

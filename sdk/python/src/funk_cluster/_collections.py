@@ -2,6 +2,9 @@
 
 import inspect
 import json
+import math
+import random
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic
@@ -15,8 +18,11 @@ from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query,
 
 # In seconds.
 WAIT_TIMEOUT = 20
+# In seconds: how long the authorisation of a tail's reader lasts. It varies, so that readers do not reconnect together.
+MIN_READER_AGE, MAX_READER_AGE = 35, 55
 
 OnGap = Callable[[], object]
+Recheck = Callable[[], object]
 
 
 @dataclass(frozen=True)
@@ -32,7 +38,10 @@ class Entry(Generic[T]):
 
 
 class LogEnded(FunkError):
-    """The entity of a log was deleted or has expired, or the proxy cannot rule that out. Authorise the reader again before it continues."""
+    """The entity of a log was deleted or has expired, or the proxy cannot rule that out. Or the reader's authorisation has expired.
+
+    Authorise the reader again before it continues.
+    """
 
 
 class LogTrimmed(FunkError):
@@ -48,6 +57,42 @@ class Reader:
     on_gap: OnGap | None
     # Otherwise it also ends when its log is cleared.
     follows_entity: bool = True
+
+
+class Authorisation:
+    """How long the reader of a tail may continue without a new check."""
+
+    def __init__(self, session: Session, recheck: Recheck | None) -> None:
+        self._recheck = recheck
+        # A job reads for no client.
+        self._expires = math.inf if session.caller == "job" and not recheck else self._next_expiry()
+
+    @staticmethod
+    def _next_expiry() -> float:
+        return time.monotonic() + random.uniform(MIN_READER_AGE, MAX_READER_AGE)
+
+    def wait_timeout(self) -> float:
+        return round(max(0, min(WAIT_TIMEOUT, self._expires - time.monotonic())), 3)
+
+    def _ask(self) -> object:
+        if time.monotonic() < self._expires:
+            return True
+        self._expires = self._next_expiry()
+        return self._recheck and self._recheck()
+
+    @staticmethod
+    def _require(has_access: object) -> None:
+        if not has_access:
+            raise LogEnded(410, "the reader has to be authorised again: a tail ends within a minute, unless its `recheck` returns true")
+
+    def check(self) -> None:
+        if inspect.isawaitable(has_access := self._ask()):
+            raise TypeError("the `recheck` of a synchronous tail cannot be `async`")
+        self._require(has_access)
+
+    async def acheck(self) -> None:
+        has_access = self._ask()
+        self._require(await has_access if inspect.isawaitable(has_access) else has_access)
 
 
 class Collection(Handle, Generic[T]):
@@ -236,14 +281,20 @@ class Log(BaseLog[T]):
         """
         return self._next(Reader(after, "after" if after else self._session.cursor, on_gap, follows_entity=not after), timeout)
 
-    def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> Iterator[Entry[T]]:
+    def tail(self, after: str | None = None, *, on_gap: OnGap | None = None, recheck: Recheck | None = None) -> Iterator[Entry[T]]:
         """Yields each entry after the one with this `id`, once it is durable. Commit first, as for `wait`.
 
         Raises `LogEnded` when the entity is deleted or expires. Where entries are missing it calls `on_gap()`, or else raises `LogTrimmed`.
+
+        The reader may lose access. So at least once a minute it calls `recheck()`, and raises `LogEnded` unless that returns true.
+        Without `recheck` it raises `LogEnded` at that time, except in a job.
         """
-        reader = Reader(after, self._session.cursor, on_gap)
+        reader, authorisation = Reader(after, self._session.cursor, on_gap), Authorisation(self._session, recheck)
         while True:
-            yield from self._next(reader, WAIT_TIMEOUT)
+            for entry in self._next(reader, authorisation.wait_timeout()):
+                authorisation.check()
+                yield entry
+            authorisation.check()
 
     def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
         _wire.check_may_block()
@@ -274,12 +325,14 @@ class AsyncLog(BaseLog[T]):
         """Waits for the next durable entries, as `Log.wait` does. `on_gap` may be `async`."""
         return await self._next(Reader(after, "after" if after else self._session.cursor, on_gap, follows_entity=not after), timeout)
 
-    async def tail(self, after: str | None = None, *, on_gap: OnGap | None = None) -> AsyncIterator[Entry[T]]:
-        """Yields each durable entry until the entity ends, as `Log.tail` does. `on_gap` may be `async`."""
-        reader = Reader(after, self._session.cursor, on_gap)
+    async def tail(self, after: str | None = None, *, on_gap: OnGap | None = None, recheck: Recheck | None = None) -> AsyncIterator[Entry[T]]:
+        """Yields each durable entry until the entity or the authorisation ends, as `Log.tail` does. `on_gap` and `recheck` may be `async`."""
+        reader, authorisation = Reader(after, self._session.cursor, on_gap), Authorisation(self._session, recheck)
         while True:
-            for entry in await self._next(reader, WAIT_TIMEOUT):
+            for entry in await self._next(reader, authorisation.wait_timeout()):
+                await authorisation.acheck()
                 yield entry
+            await authorisation.acheck()
 
     async def _next(self, reader: Reader, timeout: float) -> list[Entry[T]]:
         while True:

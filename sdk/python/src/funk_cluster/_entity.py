@@ -283,7 +283,7 @@ class BaseEntity(View[V]):
         """Makes the proxy replace the body of a 2xx response by this log, as server-sent events: from its start, or from its `last` entries.
 
         The client gets no entry with an index below `not_before`. The stream ends with the entity, or after `max_age` (a number is in
-        seconds). The client then reconnects, and is authorised again.
+        seconds), which is under a minute by default. The client then reconnects, and is authorised again.
         """
         named("logs", log)
         if self._session.headers is None:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from contextlib import suppress
 from typing import Any
 
-from . import _posted, _readers, _running
+from . import _own_proxy, _posted, _readers, _running
 from ._caller import Refused
 from ._collections import LogEnded
 from ._entity import AsyncEntity, Entity
@@ -53,10 +53,12 @@ class FunkMiddleware:
         def header(name: str) -> str:
             return str(headers.get(name.encode(), b"").decode("latin-1"))
 
+        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
+        if refusal := await _own_proxy.async_refusal(scope, path, header):
+            return await (send({"type": "websocket.close"}) if scope["type"] == "websocket" else _reply(refusal, send))
         session = scope[SESSION] = Session.of_request(header, scope.get("method", ""), self._kinds)
         _running.begin_request(session, header)
         current_request.set(scope)
-        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
         if session is None:
             if _readers.is_posted(path, header):
                 if (body := await _read_body(receive)) is not None:

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 from uuid import UUID
 
 from anyio.to_thread import current_default_thread_limiter
-from fastapi import Depends, FastAPI, Request
+from fastapi import Depends, FastAPI, HTTPException, Request
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
 from pydantic import BeforeValidator
@@ -18,7 +18,7 @@ from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.types import ASGIApp
 
 from . import _entity
-from ._caller import caller_of, check_caller
+from ._caller import check_caller
 from ._calls import CallError
 from ._codec import load
 from ._collections import LogEnded, LogTrimmed
@@ -28,7 +28,7 @@ from ._kind import Kind, by_name
 from ._messages import look_alikes
 from ._query import QueryError
 from ._rejections import own_error
-from ._response import refuse_key, session_of
+from ._response import SESSION, refuse_key, session_of
 from ._routes import DECLARATION, Declaration
 from ._session import Session
 from ._typing import V
@@ -178,7 +178,10 @@ def Message(model: Any) -> Any:
         raise TypeError(f"a {pair[1]} would arrive as a {pair[0]}, which has the same fields; send them to the handlers of a Kind")
 
     async def message(request: Request) -> Any:
-        check_caller(caller_of(lambda name: ",".join(request.headers.getlist(name))), "message")
+        # Only a request of the program's own proxy has a session.
+        if not (session := request.scope.get(SESSION)):
+            raise HTTPException(403, "this handler accepts only a message that the proxy posts to FunkMiddleware")
+        check_caller(session.caller, "message")
         return load(model, await request.body())
 
     return Depends(message)

@@ -59,7 +59,7 @@ class Cluster(Client):
         self.url = url
         """The address in front of all nodes."""
         self.console = console
-        """The address of the console."""
+        """The URL of the console. It contains the console's token."""
 
     def kill(self, node: str = "all") -> None:
         """Kills a node and its program, as a crash would."""

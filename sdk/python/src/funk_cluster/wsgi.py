@@ -6,7 +6,7 @@ from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from . import _posted, _readers, _running, _wire
+from . import _own_proxy, _posted, _readers, _running, _wire
 from ._caller import Refused
 from ._entity import Entity
 from ._kind import Kind, by_name
@@ -46,10 +46,12 @@ class FunkMiddleware:
         def header(name: str) -> str:
             return str(environ.get("HTTP_" + name.upper().replace("-", "_"), ""))
 
+        path = environ.get("PATH_INFO", "")
+        if refusal := _own_proxy.refusal(environ, path, header):
+            return _reply(refusal, start_response)
         session = environ[SESSION] = Session.of_request(header, environ.get("REQUEST_METHOD", ""), self._kinds)
         _running.begin_request(session, header)
         current_request.set(environ)
-        path = environ.get("PATH_INFO", "")
         if session is None:
             if _readers.is_posted(path, header):
                 return _reply(spawn(_readers.handle(self._kinds, header, _read_body(environ))).result(), start_response)

@@ -151,6 +151,11 @@ async def tail(socket: WebSocket, entity: AsyncEntity) -> None:
     entity.map("left", int).put("ann", 1)
 
 
+@api.get("/{route}/{key}/token")
+async def token(funk_token: Annotated[str, Header()]) -> str:
+    return funk_token
+
+
 @api.post("/keyless")
 async def keyless(key: str) -> None:
     await kinds.stock.call(key, kinds.Ping())
