@@ -8,7 +8,8 @@
 #
 # After a total loss the runs fail, and leave the file as it is. kubernetes-restore-backup.yaml restores it.
 #
-# The runs also fail while the file is not this cluster's, as after a recovery. Take a snapshot of the volume, and then replace the file once:
+# The runs also fail while the file may have changes that the cluster lacks, as after a recovery. Take a snapshot of the volume, and then
+# replace the file once:
 #
 #   kubectl create job --from=cronjob/shop-backup replace-backup --dry-run=client -o json |
 #     kubectl patch --local -f - -o json --type=json -p '[{"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": "--replace"}]' |

@@ -8,7 +8,9 @@
 #   kubectl logs job/shop-restore
 #   kubectl delete job shop-restore
 #
-# The cluster then serves, and the archivers and the backup job continue by themselves.
+# The cluster then serves, and the archivers and the backup job continue by themselves. If the backup is newer than the end of the
+# archive, its job keeps that file and fails: see kubernetes-backup.yaml.
+#
 # The wait does not end if the Job fails, so watch its log meanwhile. It refuses a cluster that has entities.
 apiVersion: batch/v1
 kind: Job

@@ -84,6 +84,8 @@ class Drill:
             unsaved = len(self.acknowledged) - saved
             self.manual("Restore")
         self.audit("restore after the loss of everything", range(1, unsaved + 1))
+        # The new cluster continues with the same file.
+        self.manual("Back up")
 
 
 def main() -> None:
