@@ -29,7 +29,7 @@ one instance at a time, also while nodes fail, join and leave; that instance rec
 goes to the program beside the proxy that receives it. HTTP/1, HTTP/2, gRPC, streams and WebSockets are supported.
 
 A request whose key servers could read in two ways gets 400. For a session id that the program chooses, add --wrap-id:
-  --key cookie:connect.sid --wrap-id cookie:connect.sid --route '/static key=none'
+  --key cookie:connect.sid --wrap-id cookie:connect.sid --wrap-id-secret wrap-id.secret --route '/static key=none'
 
 What the program keeps only in memory is lost or stale after a move of a shard; --export and --import carry it through planned moves
 only. Use --state, or a store of your own that rejects older fencing tokens than the one in the request header `funk-epoch`.
