@@ -10,7 +10,7 @@ struct Arguments {
     funk: Config,
     /// Who is greeted
     #[arg(default_value = "world")]
-    name: String,
+    who: String,
 }
 
 struct Greeter;
@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let within = node.shutdown_timeout();
     let cluster = node.start(|builder| builder.service(Greeter)).await?;
 
-    let answer = cluster.call(Request::key(arguments.name, "")).await?;
+    let answer = cluster.call(Request::key(arguments.who, "")).await?;
     println!("{} says {}", answer.owner, str::from_utf8(&answer.body)?);
     cluster.shutdown_signal()?.await;
     cluster.shutdown(within).await;

@@ -46,6 +46,12 @@ fn typed_counters_are_there_again_at_the_next_start() {
 }
 
 #[test]
+fn the_flags_of_a_node_fit_beside_those_of_a_program() {
+    let mut example = Command::new(built("examples").join("configured"));
+    assert!(example.arg("--help").output().unwrap().status.success());
+}
+
+#[test]
 fn the_example_answers() {
     let text = run("shortest", &Scratch::new("shortest"));
     assert!(
