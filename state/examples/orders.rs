@@ -167,7 +167,8 @@ async fn collect(mut courier: Entity<Courier>, parcel: Parcel) {
 }
 
 async fn track(courier: Snapshot<Courier>) -> Follow {
-    PARCELS.follow(&courier)
+    // Anyone may read this log, and curl does not reconnect.
+    PARCELS.follow(&courier).max_age(Duration::from_secs(3600))
 }
 
 #[tokio::main]

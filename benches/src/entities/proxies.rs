@@ -252,7 +252,7 @@ pub(super) async fn subscribers(bench: &Bench, count: u64) -> Result<Vec<String>
     setrlimit(Resource::Nofile, files)?;
     let (folder, app) = (Folder::new("subscribers")?, free_addresses(1)[0]);
     let room = r#"location /ready { return 204; }
-        location /events { add_header funk-follow posts; return 200; }
+        location /events { add_header funk-follow posts; add_header funk-follow-max-age 3600; return 200; }
         location /posts { add_header funk-changes '[{"method":"POST","path":"/logs/posts","text":"!"}]'; return 204; }"#;
     let _program = nginx(&folder, app, app, room).await?;
     let proxies = Servers::proxies(bench, &folder, &[app; 3], "url").await?;

@@ -19,8 +19,12 @@ STATE = {"funk-state": "http://127.0.0.1:0/f0000002", "funk-epoch": "1", "funk-k
 REFUND = {"type": "refund", "version": 1, "data": {}}
 PAGE = {"reader": "copy", "reset": False, "gap": None, "epoch": "1", "changes": []}
 # A path, the headers of a proxy except for its token, and a body.
-POSTED = [("/.funk", STATE | {"funk-caller": "message"}, REFUND), ("/.funk", {"funk-caller": "changes"}, PAGE)]
-ROUTED = [("/orders/17", STATE | {"funk-caller": "client"}, {}), ("/inbox", STATE | {"funk-caller": "message", "funk-kind": "proxy"}, {})]
+Requests = list[tuple[str, dict[str, str], object]]
+POSTED: Requests = [("/.funk", STATE | {"funk-caller": "message"}, REFUND), ("/.funk", {"funk-caller": "changes"}, PAGE)]
+ROUTED: Requests = [
+    ("/orders/17", STATE | {"funk-caller": "client"}, {}),
+    ("/inbox", STATE | {"funk-caller": "message", "funk-kind": "proxy"}, {}),
+]
 
 effects: list[str] = []
 orders = Kind("order")
@@ -65,7 +69,7 @@ def fresh(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     effects.clear()
 
 
-def statuses(client: Any, token: str, requests: list[Any]) -> list[int]:
+def statuses(client: Any, token: str, requests: Requests) -> list[int]:
     return [client.post(path, headers=headers | {"funk-token": token}, content=json.dumps(body)).status_code for path, headers, body in requests]
 
 
