@@ -75,6 +75,9 @@ pub struct Exported {
     /// How many messages wait for it. An import of a file keeps them if the line has this field and the file has no others for the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages: Option<u64>,
+    /// The [revision](EntityClient::revision) that the entity had. An import refuses the key if it has changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
     /// In a further line for the entity, and in place of all its content: some of its rows or messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<ExportedPart>,
@@ -355,6 +358,8 @@ type Heads = Vec<Option<Head>>;
 impl EntityClient {
     /// Reads one entity, without its [rows](Self::export_rows). Returns `None` if it holds nothing.
     ///
+    /// To edit and import it while the program runs, give it a [`revision`](Self::revision).
+    ///
     /// # Errors
     ///
     /// If the owner has neither the kind nor the entity, the record is corrupt, or the store is unavailable.
@@ -424,12 +429,16 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable.
+    /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable. With
+    /// [`ErrorKind::Invalid`] also if the line has a [revision](Exported::revision), and the entity has changed since.
     pub async fn import(&self, entity: &Exported) -> Result<(), Error> {
         check_expiry(
             entity.expires,
             Environment::current().wall_nanos() / 1_000_000,
         )?;
+        if let Some(revision) = &entity.revision {
+            return self.import_revised(entity, revision).await;
+        }
         self.send_import(&entity.record_key()?, entity.to_import()?)
             .await
     }

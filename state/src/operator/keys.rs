@@ -80,6 +80,20 @@ impl EntityClient {
         )))
     }
 
+    pub(super) async fn has_entities(&self, shards: u32) -> Result<bool, Error> {
+        let has_some = |shard| async move {
+            let first = self
+                .list_keys(ShardId(shard), None)
+                .boxed()
+                .try_next()
+                .await;
+            first.map(|first| first.is_some())
+        };
+        let asked = stream::iter(0..shards).map(has_some);
+        let asked = asked.buffer_unordered(SHARDS_IN_FLIGHT);
+        asked.try_any(std::future::ready).await
+    }
+
     /// The kinds of a shard's owner, and `wanted` if an entity of the shard has it.
     async fn kinds_at(&self, shard: ShardId, wanted: &str) -> Result<BTreeSet<String>, Error> {
         let mut kinds = match self.inspect(&Address::Shard(shard), Inspect::Kinds).await {

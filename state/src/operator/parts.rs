@@ -442,6 +442,7 @@ impl EntityClient {
                 | Inspect::Check(_)
                 | Inspect::Keys(..)
                 | Inspect::Kinds
+                | Inspect::Revision(..)
         );
         let body = Call::Inspect(call).encode();
         let request = || match address {

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Options;
 use super::lines::Line;
+use super::repair::Edit;
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::steps::is_job_map;
 use crate::types::error::Error;
@@ -69,6 +70,16 @@ pub(super) struct Plan {
     options: Options,
     now_ms: u64,
     pub(super) keys: BTreeMap<RecordKey, KeyPlan>,
+    /// The keys whose lines have a revision. [`finish`](Self::finish) removes them from `keys`.
+    pub(super) edits: BTreeMap<RecordKey, Edit>,
+    pub(super) kinds: BTreeMap<String, KindPlan>,
+}
+
+/// What a file has for one kind.
+pub(super) struct KindPlan {
+    /// The number of its first line.
+    pub(super) line: u64,
+    pub(super) has_deletions: bool,
 }
 
 fn wrong_unit(what: &str, value: u64, unit: &str) -> Error {
@@ -121,7 +132,37 @@ impl Plan {
             options,
             now_ms,
             keys: BTreeMap::new(),
+            edits: BTreeMap::new(),
+            kinds: BTreeMap::new(),
         }
+    }
+
+    /// To be called after the last line.
+    pub(super) fn finish(&mut self) {
+        self.keys.retain(|key, _| !self.edits.contains_key(key));
+    }
+
+    /// Keeps the lines of a key that has a revision.
+    fn add_to_edit(&mut self, line: &Line, import: &Import) -> Result<(), Error> {
+        let revision = line
+            .entity
+            .revision
+            .as_ref()
+            .filter(|_| !self.options.force);
+        match (revision, self.edits.get_mut(&line.key)) {
+            (None, None) => {}
+            (None, Some(edit)) if line.entity.part.is_some() => edit.add_part(import.clone()),
+            (Some(revision), None) if !self.keys.contains_key(&line.key) => {
+                let edit = Edit::new(line.number, &line.entity, revision)?;
+                self.edits.insert(line.key.clone(), edit);
+            }
+            _ => {
+                return Err(Error::invalid(
+                    "its key is in an earlier line too; a key with a `revision` has one line, which only its parts may follow",
+                ));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn has_messages(&self) -> bool {
@@ -136,6 +177,13 @@ impl Plan {
                 error.map_message(|text| text + ", or confirm it with --allow-any-time")
             })?;
         }
+        self.add_to_edit(line, &import)?;
+        let kind = self.kinds.entry(line.entity.kind.clone());
+        let kind = kind.or_insert(KindPlan {
+            line: line.number,
+            has_deletions: false,
+        });
+        kind.has_deletions |= matches!(&import, Import::Entity(content, _) if content.is_empty());
         let plan = self.keys.entry(line.key.clone()).or_default();
         match import {
             Import::Entity(content, _) if content.is_empty() && !self.options.allow_delete => {

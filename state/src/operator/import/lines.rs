@@ -1,8 +1,10 @@
 //! Reads the lines of an export, in batches that suit the link.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, Read, Seek};
+use std::io::{BufRead, Seek};
 use std::time::Duration;
+
+use funk::internal::text::Decoder;
 
 use super::ImportError;
 use crate::format::record::RecordKey;
@@ -38,21 +40,23 @@ impl Line {
 /// The lines of each key, in the order of the file.
 pub(super) type Batch = BTreeMap<RecordKey, Vec<Line>>;
 
-fn parse(text: &[u8]) -> Result<Exported, String> {
-    match text {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..] => Err("the file is UTF-16, and must be UTF-8".to_owned()),
-        [0x1f, 0x8b, ..] => Err("the file is compressed with gzip".to_owned()),
-        _ if str::from_utf8(text).is_err() => Err("it is not UTF-8".to_owned()),
-        [b'{', .., b'}'] => serde_json::from_slice(text).map_err(|error| {
-            format!("it is no exported entity ({})", error.to_string().replace("at line 1 column", "at column"))
-        }),
-        _ => Err("it is no exported entity (each line must be one complete JSON object, as `jq -c` writes it)".to_owned()),
+fn parse(text: &str) -> Result<Exported, String> {
+    if !(text.starts_with('{') && text.ends_with('}')) {
+        return Err("it is no exported entity (each line must be one complete JSON object, as `jq -c` writes it)".to_owned());
     }
+    serde_json::from_str(text).map_err(|error| {
+        let error = error.to_string().replace("at line 1 column", "at column");
+        format!("it is no exported entity ({error})")
+    })
 }
 
 /// One pass over a file.
 pub(super) struct Batches<'a, R> {
     input: &'a mut R,
+    /// `None` at the end of the input.
+    decoder: Option<Decoder>,
+    /// What has been decoded beyond the lines that were read.
+    text: String,
     is_wanted: fn(&Line) -> bool,
     pub(super) lines_read: u64,
     /// The line that did not fit the previous batch.
@@ -66,6 +70,8 @@ impl<'a, R: BufRead + Seek> Batches<'a, R> {
         input.rewind()?;
         Ok(Self {
             input,
+            decoder: Some(Decoder::new()),
+            text: String::new(),
             is_wanted,
             lines_read: 0,
             pending: None,
@@ -74,20 +80,45 @@ impl<'a, R: BufRead + Seek> Batches<'a, R> {
         })
     }
 
-    fn next_line(&mut self) -> Result<Option<Line>, ImportError> {
-        while self.pending.is_none() {
-            let (number, mut text) = (self.lines_read + 1, Vec::new());
-            let invalid = |reason| ImportError::invalid(number, reason);
-            let mut input = self.input.by_ref().take(MAX_LINE_BYTES as u64);
-            let bytes = match input.read_until(b'\n', &mut text)? {
-                0 => break,
-                MAX_LINE_BYTES => {
-                    return Err(invalid(format!("it is longer than {MAX_LINE_BYTES} bytes")));
-                }
-                bytes => bytes,
+    /// The text of the next line, with its line break.
+    fn next_text(&mut self) -> Result<Option<String>, ImportError> {
+        let (number, mut searched) = (self.lines_read + 1, 0);
+        loop {
+            if let Some(end) = self.text[searched..].find('\n') {
+                let rest = self.text.split_off(searched + end + 1);
+                return Ok(Some(std::mem::replace(&mut self.text, rest)));
+            }
+            searched = self.text.len();
+            if searched >= MAX_LINE_BYTES {
+                let reason = format!("it is longer than {MAX_LINE_BYTES} bytes");
+                return Err(ImportError::invalid(number, reason));
+            }
+            let Some(decoder) = &mut self.decoder else {
+                return Ok(Some(std::mem::take(&mut self.text)).filter(|text| !text.is_empty()));
             };
-            self.lines_read = number;
-            let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+            // About one line at a time, so that an error has the number of its line.
+            let mut pieces = self
+                .input
+                .fill_buf()?
+                .split_inclusive(|byte| *byte == b'\n');
+            let piece = pieces.next().unwrap_or_default();
+            let (bytes, is_last) = (piece.len(), piece.is_empty());
+            if let Err(error) = decoder.push(piece, is_last, &mut self.text) {
+                let breaks = self.text.matches('\n').count() as u64;
+                return Err(ImportError::invalid(number + breaks, error));
+            }
+            self.input.consume(bytes);
+            self.decoder.take_if(|_| is_last);
+        }
+    }
+
+    fn next_line(&mut self) -> Result<Option<Line>, ImportError> {
+        while self.pending.is_none()
+            && let Some(text) = self.next_text()?
+        {
+            self.lines_read += 1;
+            let (number, bytes) = (self.lines_read, text.len());
+            let invalid = |reason| ImportError::invalid(number, reason);
             if !text.trim_ascii().is_empty() {
                 let entity = parse(text.trim_ascii()).map_err(invalid)?;
                 let key = entity.record_key();
@@ -140,7 +171,7 @@ impl<'a, R: BufRead + Seek> Batches<'a, R> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
+    use std::io::{BufReader, Cursor};
 
     use super::*;
 
@@ -190,15 +221,43 @@ mod tests {
         assert_eq!(["6B", "6c"].map(keys), [1, 2]);
     }
 
+    /// Reads through a buffer that splits characters.
+    fn keys(file: &[u8]) -> Result<Vec<(u64, String)>, String> {
+        let mut input = BufReader::with_capacity(3, Cursor::new(file));
+        let (mut batches, mut keys) = (Batches::new(&mut input, |_| true).unwrap(), Vec::new());
+        while let Some(line) = batches.next_line().map_err(|error| error.to_string())? {
+            keys.push((line.number, line.entity.key.unwrap()));
+        }
+        Ok(keys)
+    }
+
     #[test]
-    fn other_formats_are_named() {
-        for (text, cause) in [
-            (&b"\xff\xfe{\0"[..], "UTF-16"),
-            (b"\x1f\x8b\x08", "gzip"),
-            (b"{\"kind\":\"\xe9\"}", "not UTF-8"),
-            (br#"["proxy","ann"]"#, "JSON object"),
+    fn each_encoding_gives_the_same_lines() {
+        // In UTF-16, the first key has the byte of a line break.
+        let text = "{\"kind\":\"a\",\"key\":\"上\"}\r\n\r\n{\"kind\":\"a\",\"key\":\"é😀\"}";
+        let marked = format!("\u{feff}{text}");
+        for file in [
+            text.as_bytes().to_vec(),
+            marked.as_bytes().to_vec(),
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         ] {
-            assert!(parse(text).unwrap_err().contains(cause), "{cause}");
+            let expected = [(1, "上".to_owned()), (3, "é😀".to_owned())];
+            assert_eq!(keys(&file).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn an_error_names_its_line_and_its_cause() {
+        for (file, cause) in [
+            (&b"\n{\"kind\":\"\xe9\"}\n"[..], "UTF-8"),
+            (b"\n[\"proxy\",\"ann\"]", "JSON object"),
+        ] {
+            let error = keys(file).unwrap_err();
+            assert!(
+                error.starts_with("line 2") && error.contains(cause),
+                "{error}"
+            );
         }
     }
 }

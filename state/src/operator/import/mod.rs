@@ -1,5 +1,7 @@
 //! Imports a whole export, so that its keys have the state of the file however often it is imported (rule O8).
 //!
+//! A key whose line has a [revision](crate::Exported::revision) is imported only if it has not changed since (rule O8a).
+//!
 //! ```no_run
 //! # async fn example(entities: funk_state::EntityClient) -> Result<(), Box<dyn std::error::Error>> {
 //! let file = std::fs::File::open("entities.jsonl")?;
@@ -10,32 +12,31 @@
 
 mod check;
 mod lines;
+mod repair;
+mod requests;
 
 use std::io::{self, BufRead, BufReader, Read, Seek};
-use std::time::Duration;
 
-use bytes::Bytes;
 use funk::runtime::Environment;
 use futures_util::future::try_join_all;
 use serde::Serialize;
 
-use super::parts::Address;
+use super::export::Exported;
+use super::parts::line;
 use crate::api::client::EntityClient;
-use crate::format::head::Head;
-use crate::format::record::{BYTES_VERSION, Content, RecordKey};
+use crate::format::record::BYTES_VERSION;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Import, Inspect, encode, is_unknown_call};
+use crate::wire::is_unknown_call;
+use check::Plan;
 pub(crate) use check::check_expiry;
-use check::{KeyPlan, Plan};
 use lines::{Batch, Batches, Line, MAX_BATCH_KEYS};
+use repair::Outcome;
+pub use repair::Refusal;
+use requests::{Requests, retry};
 
-/// How long a request is retried: longer than a failover, and than the sweep of replaced rows in a store that is nearly full.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// So many rows fit one transaction, whatever their keys. A larger row is sent alone.
-const MAX_REQUEST_ROWS: usize = 128;
-const MAX_REQUEST_BYTES: usize = 256 << 10;
+/// How many keys with a revision are imported at once. Each has all its rows in memory.
+const EDITS_IN_FLIGHT: usize = 16;
 
 /// What an import accepts beyond an unedited export.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,6 +46,12 @@ pub struct Options {
     pub allow_delete: bool,
     /// Accepts times that look like seconds, microseconds or nanoseconds, and takes them as milliseconds.
     pub allow_any_time: bool,
+    /// Ignores [revisions](Exported::revision), and so erases what has changed since.
+    pub force: bool,
+    /// With the cluster's number of shards, each kind must be [known](EntityClient::check_kind), since a proxy accepts any name.
+    ///
+    /// A cluster without entities takes lines of any kind, except those that delete.
+    pub check_kinds: Option<u32>,
 }
 
 /// A pass over the file.
@@ -79,12 +86,26 @@ pub struct Summary {
     pub deleted: u64,
     /// How many would have deleted one, but their key had no entity.
     pub absent: u64,
+    /// How many keys with a revision had already become what the file has, for example through an earlier run.
+    pub unchanged: u64,
     /// The messages of the file.
     pub messages: u64,
     /// The messages that had waited for its keys.
     pub discarded_messages: u64,
     /// What this cluster could not guarantee.
     pub warnings: Vec<String>,
+}
+
+/// A key for which nothing was written.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RefusedKey {
+    /// The number of its line, from 1.
+    pub line: u64,
+    /// Its kind and key, without the content.
+    pub entity: Exported,
+    /// Why.
+    pub refusal: Refusal,
 }
 
 /// Why an import has failed.
@@ -109,6 +130,15 @@ pub enum ImportError {
     /// Some keys may have been replaced. Importing the file again replaces all.
     #[error("the import is incomplete: {0}. Import the file again")]
     Incomplete(Error),
+    /// Some keys with a [revision](Exported::revision) were left as they are. All others were imported.
+    #[error("{} keys were refused, and all others were imported", keys.len())]
+    #[non_exhaustive]
+    Refused {
+        /// Those keys, in the order of the file.
+        keys: Vec<RefusedKey>,
+        /// What was done with the others.
+        summary: Summary,
+    },
 }
 
 impl ImportError {
@@ -126,87 +156,16 @@ fn reread(error: ImportError) -> Error {
     })
 }
 
-/// Every request of an import can be repeated.
-async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, Error>
-where
-    F: Future<Output = Result<T, Error>>,
-{
-    let (environment, mut failing_since) = (Environment::current(), None);
-    loop {
-        let error = match request().await {
-            Ok(response) => return Ok(response),
-            Err(error) => error,
-        };
-        let now = environment.now();
-        let may_pass =
-            error.is_retryable() || matches!(error.kind(), ErrorKind::Ambiguous | ErrorKind::Full);
-        if !may_pass || now.since(*failing_since.get_or_insert(now)) >= RETRY_TIMEOUT {
-            return Err(error);
-        }
-        environment.sleep(RETRY_INTERVAL).await;
-    }
-}
-
-fn chunks<T>(rows: Vec<T>, size: fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {
-    let (mut chunks, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for row in rows {
-        bytes += size(&row);
-        if last.len() == MAX_REQUEST_ROWS || (bytes > MAX_REQUEST_BYTES && !last.is_empty()) {
-            chunks.push(std::mem::take(&mut last));
-            bytes = size(&row);
-        }
-        last.push(row);
-    }
-    chunks.into_iter().chain([last])
-}
-
-/// Splits a line into transactions.
-fn split(import: Import) -> Vec<Import> {
-    match import {
-        Import::Entity(..) => vec![import],
-        Import::Map {
-            name,
-            mut is_first,
-            rows,
-        } => chunks(rows, |(key, value)| key.len() + value.data.len())
-            .map(|rows| Import::Map {
-                name: name.clone(),
-                is_first: std::mem::take(&mut is_first),
-                rows,
-            })
-            .collect(),
-        Import::Log {
-            name,
-            mut is_first,
-            entries,
-        } => chunks(entries, |(_, value)| value.data.len())
-            .map(|entries| Import::Log {
-                name: name.clone(),
-                is_first: std::mem::take(&mut is_first),
-                entries,
-            })
-            .collect(),
-        Import::Messages(messages) => chunks(messages, |(_, _, message)| {
-            message.name.len() + message.body.data.len()
-        })
-        .map(Import::Messages)
-        .collect(),
-    }
-}
-
-fn kind_and_key(key: &RecordKey) -> (&str, Bytes) {
-    key.as_entity().expect("a line names an entity")
-}
-
 impl EntityClient {
     /// Replaces the keys of an export: their entities, rows, jobs and waiting messages. This is `funk state import`.
     ///
     /// The whole file is checked before anything changes. Timers and messages then pause, and no job starts, until the import ends. The
     /// jobs of other keys keep running. The file is read up to three times, with blocking reads, and its keys are kept in memory.
+    /// So are all lines of the keys that have a revision.
     ///
     /// # Errors
     ///
-    /// Only after [`ImportError::Incomplete`] has anything changed.
+    /// Only after [`ImportError::Incomplete`] and [`ImportError::Refused`] has anything changed.
     ///
     /// # Cancel safety
     ///
@@ -227,6 +186,7 @@ impl EntityClient {
             progress,
             plan: Plan::new(options, environment.wall_nanos() / 1_000_000),
             summary: Summary::default(),
+            refused: Vec::new(),
             has_begun: false,
         };
         run.check(options).await?;
@@ -243,7 +203,12 @@ impl EntityClient {
             result => result.and_then(|applied| applied),
         };
         result.map_err(ImportError::Incomplete)?;
-        Ok(run.summary)
+        let (mut keys, summary) = (run.refused, run.summary);
+        keys.sort_by_key(|key| key.line);
+        match keys.is_empty() {
+            true => Ok(summary),
+            false => Err(ImportError::Refused { keys, summary }),
+        }
     }
 }
 
@@ -253,6 +218,7 @@ struct Run<'a, R, P> {
     progress: P,
     plan: Plan,
     summary: Summary,
+    refused: Vec<RefusedKey>,
     has_begun: bool,
 }
 
@@ -295,6 +261,10 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
             let lines = batches.lines_read;
             (self.progress)(Progress { phase, lines });
         }
+        self.plan.finish();
+        if let Some(shards) = options.check_kinds {
+            self.requests.check_kinds(&self.plan.kinds, shards).await?;
+        }
         let mut checks = Vec::new();
         for (key, plan) in &self.plan.keys {
             if let Some(line) = plan.messages_line
@@ -317,11 +287,42 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
     /// Entities come first: that ends their jobs, which could otherwise send messages after the old ones were discarded.
     async fn apply(&mut self) -> Result<(), Error> {
         self.has_begun = true;
+        self.apply_edits().await?;
         self.send(Phase::Entities, |line| !line.has_messages())
             .await?;
         self.finish_keys(true).await?;
         if self.plan.has_messages() {
             self.send(Phase::Messages, Line::has_messages).await?;
+        }
+        Ok(())
+    }
+
+    /// Imports the keys that have a revision.
+    async fn apply_edits(&mut self) -> Result<(), Error> {
+        let (client, summary) = (self.requests.client, &mut self.summary);
+        let edits = Vec::from_iter(&self.plan.edits);
+        for chunk in edits.chunks(EDITS_IN_FLIGHT) {
+            let mut requests = Vec::new();
+            for &(key, edit) in chunk {
+                requests.push(retry(move || client.apply_edit(key, edit)));
+            }
+            let outcomes = try_join_all(requests).await?;
+            for ((key, edit), outcome) in chunk.iter().zip(outcomes) {
+                match outcome {
+                    Outcome::Written { added, discarded } => {
+                        summary.deleted += u64::from(edit.deletes());
+                        summary.entities += u64::from(!edit.deletes());
+                        summary.messages += added;
+                        summary.discarded_messages += discarded;
+                    }
+                    Outcome::Equal => summary.unchanged += 1,
+                    Outcome::Refused(refusal) => self.refused.push(RefusedKey {
+                        line: edit.line,
+                        entity: line(key, None),
+                        refusal,
+                    }),
+                }
+            }
         }
         Ok(())
     }
@@ -348,7 +349,8 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
     async fn send(&mut self, phase: Phase, is_wanted: fn(&Line) -> bool) -> Result<(), Error> {
         let environment = Environment::current();
         let mut batches = Batches::new(&mut self.input, is_wanted).map_err(reread)?;
-        while let Some(batch) = batches.next_batch().map_err(reread)? {
+        while let Some(mut batch) = batches.next_batch().map_err(reread)? {
+            batch.retain(|key, _| !self.plan.edits.contains_key(key));
             let (begun, mut requests) = (environment.now(), Vec::new());
             for (key, lines) in &batch {
                 requests.push(self.requests.send(lines, self.plan.keys.get(key)));
@@ -377,128 +379,5 @@ impl Summary {
         }
         self.deleted -= absent;
         self.absent += absent;
-    }
-}
-
-struct Requests<'a> {
-    client: &'a EntityClient,
-    /// Tells the messages of this import from those of an earlier one, whose receipts may still exist.
-    id: u64,
-}
-
-impl Requests<'_> {
-    /// The first content that the program cannot take. Any node can tell.
-    async fn check(
-        &self,
-        contents: Vec<(RecordKey, Content)>,
-    ) -> Result<Option<(usize, Error)>, Error> {
-        let Some((first, _)) = contents.first() else {
-            return Ok(None);
-        };
-        let address = Address::Key(kind_and_key(first).1);
-        retry(|| {
-            self.client
-                .inspect(&address, Inspect::Check(contents.clone()))
-        })
-        .await
-    }
-
-    async fn check_absent(&self, receiver: &RecordKey, line: u64) -> Result<(), ImportError> {
-        let (kind, key) = kind_and_key(receiver);
-        match retry(|| self.client.content(kind, &key)).await {
-            Ok(content) if content.is_empty() => Ok(()),
-            Ok(_) => Err(ImportError::invalid(
-                line,
-                "the file has messages for this key but no line for its entity, which exists. Add that line from `funk state get`, or delete the entity with --allow-delete",
-            )),
-            Err(error) => Err(ImportError::NotBegun(error)),
-        }
-    }
-
-    async fn import(&self, key: &RecordKey, import: Import) -> Result<(), Error> {
-        retry(|| self.client.send_import(key, import.clone())).await
-    }
-
-    /// An entity that cannot be read exists.
-    async fn is_absent(&self, entity: &RecordKey) -> bool {
-        let (kind, key) = kind_and_key(entity);
-        let content = retry(|| self.client.content(kind, &key)).await;
-        content.is_ok_and(|content| content.is_empty())
-    }
-
-    /// Sends the lines of one key, one after another. Returns how many of them delete an entity that does not exist.
-    async fn send(&self, lines: &[Line], plan: Option<&KeyPlan>) -> Result<u64, Error> {
-        let mut absent = 0;
-        for line in lines {
-            // Later lines of the file replace these messages.
-            if line.has_messages() && plan.and_then(|plan| plan.messages_line) > Some(line.number) {
-                continue;
-            }
-            if line.entity.part.is_none() && line.entity.is_empty() {
-                absent += u64::from(self.is_absent(&line.key).await);
-            }
-            let mut import = line.entity.to_import()?;
-            match &mut import {
-                Import::Entity(content, head)
-                    if plan.and_then(KeyPlan::deferred_expiry_ms).is_some() =>
-                {
-                    head.expires_ms = None;
-                    content.edit_head(|head| head.expires_ms = None);
-                }
-                Import::Messages(messages) => {
-                    for (at, (id, ..)) in messages.iter_mut().enumerate() {
-                        *id = encode(&(self.id, line.number, at));
-                    }
-                }
-                _ => {}
-            }
-            for import in split(import) {
-                let sent = self.import(&line.key, import).await;
-                sent.map_err(|error| {
-                    error.map_message(|text| format!("line {}: {text}", line.number))
-                })?;
-            }
-        }
-        Ok(absent)
-    }
-
-    /// Returns how many messages it has discarded.
-    async fn finish(
-        &self,
-        entity: &RecordKey,
-        plan: &KeyPlan,
-        has_rows: bool,
-    ) -> Result<u64, Error> {
-        let (kind, key) = kind_and_key(entity);
-        if plan.has_only_messages() {
-            let empty = Import::Entity(Content::default(), Head::default());
-            self.import(entity, empty).await?;
-        } else if let Some(expires_ms) = plan.deferred_expiry_ms().filter(|_| has_rows) {
-            let content = retry(|| self.client.content(kind, &key)).await?;
-            let head = Head {
-                expires_ms: Some(expires_ms),
-                ..content.head().clone()
-            };
-            self.import(entity, Import::Entity(content, head)).await?;
-        }
-        if !plan.replaces_messages() || mutated(Mutant::ImportKeepsMessages) {
-            return Ok(0);
-        }
-        match retry(|| self.client.discard_messages(kind, key.clone())).await {
-            Err(error) if is_unknown_call(&error) => self.check_no_messages(entity).await,
-            discarded => discarded,
-        }
-    }
-
-    /// An owner before 0.1.2 cannot discard messages, and one before 0.1.1 has none.
-    async fn check_no_messages(&self, entity: &RecordKey) -> Result<u64, Error> {
-        let (kind, key) = kind_and_key(entity);
-        match retry(|| self.client.waiting_messages_of(kind, key.clone())).await {
-            Ok(Some(_)) => Err(Error::invalid(format!(
-                "messages wait for {entity}, and its owner's release cannot replace them; finish the upgrade"
-            ))),
-            Err(error) if !is_unknown_call(&error) => Err(error),
-            _ => Ok(0),
-        }
     }
 }

@@ -118,6 +118,14 @@ impl Inspector {
                 transaction.commit(records, Commit::default()).await?;
                 Ok(encode(&is_found))
             }
+            Inspect::Revision(kind, has_rows) => {
+                let entity = RecordKey::checked(&kind, key)?;
+                Ok(encode(&self.revision(owned, &entity, has_rows).await?))
+            }
+            Inspect::Repair(kind, changes) => {
+                let entity = RecordKey::checked(&kind, key)?;
+                Ok(encode(&self.repair(owned, &entity, changes).await?))
+            }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::ImportEntity(kind, content, head) => {
                 self.gateway

@@ -22,6 +22,7 @@ use crate::shell::transaction::steps::FEATURE;
 use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::Error;
 use crate::types::ids::{CollectionId, JobId};
+use crate::wire::repair::Waiting;
 use crate::wire::{Import, MAX_IMPORTED_INDEX, encode};
 
 /// Longer than an import repeats a request.
@@ -72,23 +73,8 @@ impl Inspector {
                 .map_err(|abort| records.error_of(abort))?,
         }
         let content = &transaction.draft().content;
-        if let Import::Map { name, .. } = &import
-            && job_of(name).is_some()
-        {
-            self.gateway.check_sections(FEATURE)?;
-            // Steps without their job would never be deleted (rule W5).
-            if !content.head().is_steps(name) {
-                return Ok(());
-            }
-        }
-        if let Import::Map { name, .. } = &import
-            && let Some(job) = kept_job_of(name)
-        {
-            self.gateway.check_kept_jobs()?;
-            // A job is running or kept, never both.
-            if content.head().jobs.contains_key(job) {
-                return Ok(());
-            }
+        if !self.takes(&import, content)? {
+            return Ok(());
         }
         // An entity's first collection splits its record, which writes a large state again. That may not fit beside the rows.
         if let Import::Map { name, .. } = &import
@@ -105,6 +91,36 @@ impl Inspector {
                 transaction.save(records, split).await?;
             }
         }
+        self.draft_line(&mut transaction, key, import).await?;
+        transaction.commit(records, Commit::default()).await
+    }
+
+    /// Whether an entity with this content can have these rows.
+    pub(super) fn takes(&self, import: &Import, content: &Content) -> Result<bool, Error> {
+        let Import::Map { name, .. } = import else {
+            return Ok(true);
+        };
+        if job_of(name).is_some() {
+            self.gateway.check_sections(FEATURE)?;
+            // Steps without their job would never be deleted (rule W5).
+            return Ok(content.head().is_steps(name));
+        }
+        if let Some(job) = kept_job_of(name) {
+            self.gateway.check_kept_jobs()?;
+            // A job is running or kept, never both.
+            return Ok(!content.head().jobs.contains_key(job));
+        }
+        Ok(true)
+    }
+
+    /// Applies an entity's line, or some of its rows, to a transaction.
+    pub(super) async fn draft_line(
+        &self,
+        transaction: &mut Transaction,
+        key: &RecordKey,
+        import: Import,
+    ) -> Result<(), Error> {
+        let (records, is_entity) = (&*self.records, matches!(import, Import::Entity(..)));
         let draft = transaction.draft_mut();
         draft.is_own = false;
         apply(import, draft.writer(records))?;
@@ -119,10 +135,31 @@ impl Inspector {
             self.kinds
                 .derive_imported(key, &mut transaction.draft_mut().content);
         }
-        transaction.commit(records, Commit::default()).await
+        Ok(())
     }
 
-    /// Adds messages, once. They have waited before, so neither the limit of the inbox nor a missing handler keeps them out.
+    /// Sends messages. They have waited before, so neither the limit of the inbox nor a missing handler keeps them out.
+    pub(super) fn draft_messages(
+        &self,
+        transaction: &mut Transaction,
+        owned: OwnedShard,
+        receiver: &RecordKey,
+        messages: impl IntoIterator<Item = Waiting>,
+    ) -> Result<(), Error> {
+        let now_ms = self.node.now_ms();
+        messages.into_iter().try_for_each(|(due_ms, message)| {
+            let due_ms = due_ms.map(|due_ms| later(due_ms, Duration::ZERO));
+            transaction.draft_mut().changes.edits.send(Outgoing {
+                shard: owned.shard,
+                receiver: receiver.clone(),
+                delayed_until_ms: due_ms.filter(|due_ms| *due_ms > now_ms),
+                message: encode(&message),
+                epoch_offset: self.custody.epoch_offset(),
+            })
+        })
+    }
+
+    /// Adds messages, once.
     async fn enqueue(
         &self,
         owned: OwnedShard,
@@ -144,17 +181,8 @@ impl Inspector {
         // The record of the receipt is the sender, so the receiver's own need not be readable or fit the commit.
         let mut transaction = Transaction::under(owned, held);
         transaction.replace(Content::default());
-        let now_ms = self.node.now_ms();
-        for (_, due_ms, message) in messages {
-            let due_ms = due_ms.map(|due_ms| later(due_ms, Duration::ZERO));
-            transaction.draft_mut().changes.edits.send(Outgoing {
-                shard: owned.shard,
-                receiver: receiver.clone(),
-                delayed_until_ms: due_ms.filter(|due_ms| *due_ms > now_ms),
-                message: encode(&message),
-                epoch_offset: self.custody.epoch_offset(),
-            })?;
-        }
+        let messages = messages.into_iter().map(|(_, due, message)| (due, message));
+        self.draft_messages(&mut transaction, owned, receiver, messages)?;
         let receipt = Receipt {
             subject,
             time_left: RECEIPT_RETENTION,

@@ -4,6 +4,7 @@ mod calls;
 mod entities;
 pub(super) mod import;
 mod jobs;
+mod repair;
 
 use std::sync::Arc;
 

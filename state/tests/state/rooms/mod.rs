@@ -15,6 +15,7 @@ mod messages;
 mod operators;
 mod processes;
 mod rejections;
+mod repairs;
 mod replay;
 mod rollouts;
 mod space;
