@@ -11,6 +11,7 @@ use funk_quic::{Authority, Issued, PeerName, Validity};
 
 use crate::arguments::node_name;
 use crate::failure::Failure;
+use crate::hints::quote;
 use crate::write_out;
 
 const EXAMPLES: &str = "\
@@ -18,8 +19,8 @@ Examples:
   funk ca init certs                   certs/ca.pem and certs/ca.key
   funk ca issue certs n1               certs/n1.pem and certs/n1.key: SAN n1.node.funk
   funk ca issue certs cli --client     certs/cli.pem and certs/cli.key: SAN cli.client.funk
-  funk ca issue certs ops --operator   the same for a client that may also run `funk state` and the admin commands of `funk ctl`
-  funk ca issue certs nodes --any-node for all nodes that have none of their own: SAN *.node.funk
+  funk ca issue certs ops --operator   the same for a client that may also use `funk state` and the admin commands of `funk ctl`
+  funk ca issue certs nodes --any-node  for all nodes that have none of their own: SAN *.node.funk
   funk ca issue certs n1 --days 90     the same for n1, but it expires after 90 days
   funk node --name n1 --listen 192.0.2.1:7401 --tls certs
 
@@ -62,7 +63,7 @@ enum Command {
         /// Issue a certificate for a client; it cannot be used to run a node
         #[arg(long)]
         client: bool,
-        /// Issue a certificate for a client that may also run `funk state` and the admin commands of `funk ctl`, such as pin and remove
+        /// Issue a certificate for a client that may also use `funk state` and the admin commands of `funk ctl`, such as pin and remove
         #[arg(long, conflicts_with = "client")]
         operator: bool,
         /// Issue a wildcard certificate that any node may use. If NAME is `nodes`, nodes without a certificate of their own use
@@ -121,7 +122,7 @@ fn init(dir: &Path, force: bool, validity: Validity) -> Result<Vec<String>, Fail
     )?;
     lines.push(format!(
         "next: issue certificates with `funk ca issue {} NAME`",
-        dir.display()
+        quote(&dir.to_string_lossy())
     ));
     Ok(lines)
 }
@@ -144,7 +145,7 @@ fn issue(
         return Err(Failure::error(format!(
             "{} does not exist: create an authority with `funk ca init {}`",
             layout.authority_key().display(),
-            dir.display()
+            quote(&dir.to_string_lossy())
         )));
     }
     files::check_secret(&layout.authority_key()).map_err(Failure::error)?;

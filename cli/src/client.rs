@@ -71,6 +71,11 @@ impl ClientArgs {
         &self,
         host_ports: &[HostPort],
     ) -> Result<(Client, Vec<SocketAddr>), Failure> {
+        let typed = host_ports.iter().map(|host_port| match host_port {
+            HostPort::Address(address) => address.to_string(),
+            HostPort::Name(name) => name.clone(),
+        });
+        crate::hints::remember(typed.collect(), self.flags());
         let found = host_ports
             .iter()
             .map(|host_port| host_port.addresses("--connect"));

@@ -21,6 +21,7 @@ mod demo;
 #[cfg(unix)]
 mod dev;
 mod failure;
+mod hints;
 mod inspect;
 mod node;
 mod output;

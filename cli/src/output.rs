@@ -52,7 +52,10 @@ pub(crate) fn write_on(lines: impl IntoIterator<Item: AsRef<str>>) -> Result<boo
 }
 
 /// Writes a message to standard error. Its further lines are indented, so that none can pass for another message.
+///
+/// Its commands get the flags with which this process has reached the cluster.
 pub(crate) fn write_err(message: &str, end: &'static str) {
+    let message = crate::hints::complete(message);
     let lines = Vec::from_iter(message.lines().map(escape));
     write_stderr((lines.join("\n  ") + end).as_bytes());
 }

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use crate::arguments::{HostPort, host_port};
 use crate::client::{self, ClientArgs};
 use crate::failure::Failure;
+use crate::hints::complete;
 use crate::output::json;
 
 const EXAMPLES: &str = "\
@@ -40,7 +41,7 @@ const NOT_READY: u8 = 3;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
     /// Address of the node to ask
-    #[arg(long, value_name = "ADDR", value_parser = host_port)]
+    #[arg(long, value_name = "ADDR", value_parser = host_port, default_value = "127.0.0.1:7401")]
     connect: HostPort,
     #[command(flatten)]
     client: ClientArgs,
@@ -76,7 +77,7 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<u8, Failure> {
             .into_iter()
             .chain(others.iter().map(line))
             .collect(),
-        false => table(&status, &others),
+        false => Vec::from_iter(table(&status, &others).iter().map(|line| complete(line))),
     })?;
     if arguments.ready
         && let Err(why) = status.ready()
@@ -249,7 +250,12 @@ fn remarks(member: &MemberStatus, knows_roles: bool) -> String {
         .then(|| format!("joined and left too often: no shards for {waits:.1} s"));
     let is_outside =
         knows_roles && member.role == Role::Unknown && member.state == MemberState::Alive;
-    let outside = is_outside.then(|| "not a member yet; it may need `funk ctl admit`".to_owned());
+    let outside = is_outside.then(|| {
+        let node = &member.node;
+        complete(&format!(
+            "not a member yet; it may need `funk ctl admit {node}`"
+        ))
+    });
     let all: Vec<String> = [cordon, unready, waits, outside]
         .into_iter()
         .flatten()

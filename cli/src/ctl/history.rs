@@ -17,7 +17,7 @@ A node remembers the last 1,000 changes that it has seen since its start. Query 
 is that of the slowest node: the next owners prepare the shards while they are still served, the last requests complete (drained), the
 final state is transferred, the services release the shards, and the next owners acquire them.
 
-Exit status: 0 the node responded; 1 it did not; 2 invalid arguments.";
+Exit status: 0 the node responded; 1 it did not, or there is no such shard; 2 invalid arguments.";
 
 /// Arguments of `funk ctl history`.
 #[derive(Args, Clone, Debug)]
@@ -35,16 +35,22 @@ pub(super) struct HistoryArgs {
 pub(super) async fn run(arguments: &HistoryArgs) -> Result<Vec<String>, Failure> {
     let asked = arguments.common.ask(async |client, addr| {
         let mut history = client.history(addr).await?;
-        let mut others = client.status(addr).await?.members;
+        let status = client.status(addr).await?;
+        let mut others = status.members;
         others.retain(|member| member.addr != addr && member.state == MemberState::Alive);
         // Each node knows only the duration of its own part. Older nodes do not report it.
         for theirs in join_all(others.iter().map(|member| client.history(member.addr))).await {
             add_phases(&mut history, &theirs.unwrap_or_default());
         }
-        Ok(history)
+        Ok((history, status.shards))
     });
-    let mut history = asked.await?;
+    let (mut history, shard_count) = asked.await?;
     if let Some(shard) = arguments.shard.map(ShardId) {
+        if shard.0 >= shard_count {
+            return Err(Failure::error(format!(
+                "there is no shard {shard}: the cluster has {shard_count}, numbered from 0"
+            )));
+        }
         for change in &mut history {
             change
                 .moves

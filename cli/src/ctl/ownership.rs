@@ -62,8 +62,13 @@ pub(super) async fn endpoints(common: &CommonArgs, filter: &str) -> Result<Vec<S
         })
     });
     let text: Vec<_> = lines.collect();
+    if text.is_empty() && !filter.is_empty() {
+        return Err(Failure::error(format!(
+            "no endpoint has {filter:?} in its name; `funk ctl endpoints` lists them"
+        )));
+    }
     Ok(match text.is_empty() && !common.json {
-        true => vec!["no node offers such an endpoint".to_owned()],
+        true => vec!["no node offers an endpoint".to_owned()],
         false => text,
     })
 }

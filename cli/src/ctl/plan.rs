@@ -55,7 +55,8 @@ pub(super) async fn run(arguments: &PlanArgs) -> Result<Vec<String>, Failure> {
     let moved = planned.moves.iter().map(|moved| moved.shards.len()).sum();
     let mut out = vec![format!("{} of {} would move", shards(moved), map.shards())];
     if status.orders.frozen {
-        out.push("shards are frozen: those that could stay move after `funk ctl thaw`".to_owned());
+        let note = "shards are frozen: those that could stay move after `funk ctl thaw`";
+        out.push(crate::hints::complete(note));
     }
     for moved in &planned.moves {
         out.push(format!(

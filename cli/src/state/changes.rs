@@ -20,6 +20,9 @@ pub(super) struct ChangesArgs {
     /// Only changes of this kind; may be repeated
     #[arg(long)]
     kind: Vec<String>,
+    /// Accept a kind that no route and no entity has: its entities may all be deleted, or yet to come
+    #[arg(long, requires = "kind")]
+    allow_unknown: bool,
     /// Only changes of the entities with this key
     #[arg(long)]
     key: Option<String>,
@@ -106,10 +109,17 @@ fn describe(change: &Change) -> String {
 
 impl ChangesArgs {
     pub(super) async fn print(&self, entities: &EntityClient, shards: u32) -> Result<u8, Failure> {
-        for kind in &self.kind {
-            // No error, because the kind's entities may all be deleted, or yet to come.
-            if let Err(error) = entities.check_kind(kind, shards).await {
-                errln!("warning: {error}");
+        for kind in self.kind.iter().filter(|_| !self.allow_unknown) {
+            match entities.check_kind(kind, shards).await {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::Invalid => {
+                    return Err(Failure::error(format!(
+                        "{error}. If the name is right, add --allow-unknown"
+                    )));
+                }
+                // It must also start during a failure of the cluster.
+                Err(error) if self.follow => errln!("warning: the kind cannot be checked: {error}"),
+                Err(error) => return Err(Failure::error(error)),
             }
         }
         let mut reader = self.kind.iter().fold(

@@ -10,6 +10,7 @@ use indicatif::HumanBytes;
 
 use super::changes::describe_retained;
 use crate::failure::Failure;
+use crate::hints::complete;
 use crate::output::errln;
 
 /// How often the progress is printed if standard error is no terminal.
@@ -31,7 +32,7 @@ fn text(report: &Report) -> Vec<String> {
     let remains = match report.remaining.is_empty() {
         true => "no deleted entity has receipts or waiting messages",
         false => {
-            "not erased; let the receipts expire, `funk state discard` the messages, and compact again:"
+            "not erased; let the receipts expire, run `funk state discard KIND KEY --all` for the messages, and compact again:"
         }
     };
     text.push(remains.to_owned());
@@ -67,10 +68,17 @@ pub(super) async fn run(
     trim_feed: bool,
     json: bool,
 ) -> Result<u8, Failure> {
+    let mut unknown = Vec::new();
     for node in forget {
         if !entities.forget_node(node).await.map_err(Failure::error)? {
-            errln!("warning: {node} is no former member, or was forgotten before");
+            unknown.push(node.as_str());
         }
+    }
+    if !unknown.is_empty() {
+        return Err(Failure::error(format!(
+            "the cluster remembers no former member {}; check the name, or leave out --forget if it has succeeded before. Nothing was compacted",
+            unknown.join(" or ")
+        )));
     }
     let mut options = Options::default();
     options.trim_feed = trim_feed;
@@ -92,7 +100,7 @@ pub(super) async fn run(
     let report = report.map_err(Failure::error)?;
     crate::write_out(match json {
         true => vec![serde_json::json!(report).to_string()],
-        false => text(&report),
+        false => Vec::from_iter(text(&report).iter().map(|line| complete(line))),
     })?;
     let failed = report.nodes.iter().filter(|node| node.error.is_some());
     let mut places = Vec::from_iter(failed.map(|node| node.node.to_string()));

@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::kind_and_key;
 use super::shards::{Item, Shards};
 use crate::failure::Failure;
+use crate::output::errln;
 
 impl Item for Exported {
     fn text(&self) -> String {
@@ -47,6 +48,9 @@ pub(super) async fn get(
     has_rows: bool,
 ) -> Result<u8, Failure> {
     let (entities, key) = (all.entities, Bytes::from(name.to_owned()));
+    // First, so that a change during the following reads makes an import refuse the lines.
+    let revision = entities.revision(kind, key.clone(), has_rows).await;
+    let revision = revision.map_err(Failure::error)?;
     let Some(mut entity) = entities
         .get(kind, key.clone())
         .await
@@ -54,23 +58,30 @@ pub(super) async fn get(
     else {
         all.check_kind(kind).await?;
         return Err(Failure::error(format!(
-            "there is no {kind} {name:?}; `funk state list {kind}` shows the keys"
+            "there is no {kind} {name:?}; `funk state list {}` shows the keys",
+            crate::hints::operands(&[kind])
         )));
     };
-    if has_rows {
-        let lines = stream::iter([Ok(entity)])
-            .chain(entities.export_rows(kind, key.clone()))
-            .chain(entities.export_messages(kind, key));
-        return all.print_one(kind, true, lines.boxed()).await;
+    if revision.is_none() {
+        errln!(
+            "funk state: warning: the line has no revision until the key's owner is upgraded, so its import would erase later changes"
+        );
     }
-    // So that importing the line keeps them.
-    entity.messages = match entities.waiting_messages_of(kind, key).await {
-        Ok(found) => found.map(|found| found.waiting),
+    entity.revision = revision;
+    // Also if none waits, so that importing the line keeps those that arrive.
+    entity.messages = match entities.waiting_messages_of(kind, key.clone()).await {
+        Ok(found) => Some(found.map_or(0, |found| found.waiting)),
         // An owner before 0.1.1 has none.
         Err(error) if error.kind() == ErrorKind::Invalid => None,
         Err(error) => return Err(Failure::error(error)),
     };
-    crate::write_out([entity.line(true)])
+    if !has_rows {
+        return crate::write_out([entity.line(true)]);
+    }
+    let lines = stream::iter([Ok(entity)])
+        .chain(entities.export_rows(kind, key.clone()))
+        .chain(entities.export_messages(kind, key));
+    all.print_one(kind, true, lines.boxed()).await
 }
 
 pub(super) async fn list(all: Shards<'_>, kind: Option<&str>, json: bool) -> Result<u8, Failure> {

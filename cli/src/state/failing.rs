@@ -61,9 +61,9 @@ pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result
 /// The result of `cancel --compensate`.
 pub(super) fn job_aborted(was_running: Result<bool, Error>) -> Result<u8, Failure> {
     match was_running.map_err(Failure::error)? {
-        true => crate::write_out([
+        true => crate::write_out([crate::hints::complete(
             "the job was cancelled, and the handler of its failure runs if its kind has one; see `funk state jobs`",
-        ]),
+        )]),
         false => Err(Failure::error(
             "the entity has no such job that runs or waits; see `funk state jobs`. To discard one that has failed for good, leave out --compensate",
         )),

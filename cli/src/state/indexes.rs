@@ -49,6 +49,9 @@ pub(super) struct FindArgs {
     /// Print only their number, which stops at the limit, or at 100,000
     #[arg(long, conflicts_with = "values")]
     count: bool,
+    /// Accept an index that the cluster does not know, such as an empty one whose terms are set one by one
+    #[arg(long, requires = "index")]
+    allow_unknown: bool,
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -121,23 +124,25 @@ impl FindArgs {
         (lines.collect(), page.next)
     }
 
-    /// No error, because an index whose terms are set one by one is unknown while it is empty.
-    async fn warn_if_unknown(&self, entities: &EntityClient) {
-        if let Some(name) = &self.index
-            && let Ok(all) = entities.indexes().await
-            && !all
-                .iter()
-                .any(|index| index.kind == self.kind && index.name.as_ref() == Some(name))
-        {
-            crate::output::errln!(
-                "funk state: {} has no index {name:?} yet; see `funk state indexes`. A program behind the proxy declares an index with its first write or query",
+    /// The query itself would find nothing, which looks like an answer.
+    async fn check_index(&self, entities: &EntityClient) -> Result<(), Failure> {
+        let Some(name) = self.index.as_ref().filter(|_| !self.allow_unknown) else {
+            return Ok(());
+        };
+        let all = entities.indexes().await.map_err(Failure::error)?;
+        let of_kind = all.iter().filter(|index| index.kind == self.kind);
+        let names = Vec::from_iter(of_kind.filter_map(|index| index.name.as_ref()));
+        match names.contains(&name) {
+            true => Ok(()),
+            false => Err(Failure::error(format!(
+                "{} has no index {name:?}, only {names:?}. Behind the proxy, an index exists from the program's first write or query. If the name is right, add --allow-unknown",
                 self.kind
-            );
+            ))),
         }
     }
 
     pub(super) async fn print(&self, entities: &EntityClient) -> Result<u8, Failure> {
-        self.warn_if_unknown(entities).await;
+        self.check_index(entities).await?;
         if self.count {
             let count = self
                 .query(entities)?
@@ -243,9 +248,9 @@ pub(super) async fn remove(
         .await
         .map_err(Failure::error)?
     {
-        true => crate::write_out([
+        true => crate::write_out([crate::hints::complete(
             "its rows are being deleted; `funk state indexes` shows the progress",
-        ]),
+        )]),
         false => Err(Failure::error(
             "there is no such index; see `funk state indexes`",
         )),

@@ -32,7 +32,7 @@ pub(super) enum State {
 }
 
 /// Selects jobs of all entities.
-#[derive(Args, Debug, Deserialize)]
+#[derive(Args, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Filter {
     /// Only jobs in this state
@@ -59,6 +59,10 @@ pub(super) struct Filter {
     /// Only jobs with a step that queues or runs under this limit
     #[arg(long, value_name = "NAME", conflicts_with = "key")]
     limit: Option<String>,
+    /// Accept a kind, job or limit whose name matches nothing at present
+    #[arg(long)]
+    #[serde(skip)]
+    allow_unknown: bool,
 }
 
 #[derive(Serialize)]
@@ -238,7 +242,7 @@ impl Filter {
     }
 
     /// The same for one entity.
-    pub(super) fn select_of<'a>(
+    fn select_of<'a>(
         &'a self,
         entities: &'a EntityClient,
         kind: &'a str,
@@ -258,6 +262,50 @@ impl Filter {
         }))
     }
 
+    /// Prints the jobs of one entity that match.
+    pub(super) async fn print_of(
+        &self,
+        all: Shards<'_>,
+        kind: &str,
+        key: &str,
+        json: bool,
+    ) -> Result<u8, Failure> {
+        let jobs = self.select_of(all.entities, kind, key).try_collect().await;
+        let jobs: Vec<Job> = jobs.map_err(Failure::error)?;
+        if jobs.is_empty() && !self.allow_unknown {
+            all.check_kind(kind).await?;
+            self.check_names(all).await?;
+        }
+        crate::write_out(jobs.iter().map(|job| job.line(json)))
+    }
+
+    /// For a filter that has found nothing: fails if one of its names matches nothing by itself either.
+    async fn check_names(&self, all: Shards<'_>) -> Result<(), Failure> {
+        let unknown =
+            |text| Failure::error(format!("{text}. If the name is right, add --allow-unknown"));
+        if let Some(kind) = &self.kind {
+            all.check_kind(kind).await?;
+        }
+        if let Some(limit) = &self.limit {
+            let known = all.entities.step_limits().await.map_err(Failure::error)?;
+            super::limits::check_name(limit, &known).map_err(unknown)?;
+        }
+        if let Some(job) = &self.job {
+            // Programs do not register the names of their jobs.
+            let by_name = Self {
+                job: Some(job.clone()),
+                ..Self::default()
+            };
+            let first = by_name.select(all).try_next().await;
+            if first.map_err(Failure::error)?.is_none() {
+                return Err(unknown(format!(
+                    "no job has the name {job:?}, in any state; `funk state jobs` lists them"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Prints the jobs of all entities that match.
     pub(super) async fn print(&self, all: Shards<'_>, json: bool) -> Result<u8, Failure> {
         let jobs = self.collect(all).await?;
@@ -266,14 +314,16 @@ impl Filter {
 
     /// Reads all jobs that match before anything is done with them. So no request times out while the output waits for its reader.
     pub(super) async fn collect(&self, all: Shards<'_>) -> Result<Vec<Job>, Failure> {
-        if let Some(kind) = &self.kind {
-            all.check_kind(kind).await?;
-        }
         let bar = super::progress(None, "{spinner} {pos} jobs");
         let jobs = self.select(all).inspect_ok(|_| bar.inc(1));
         let jobs = jobs.try_collect().await;
         bar.finish_and_clear();
-        jobs.map_err(|error| Failure::error(format!("the jobs cannot be listed: {error}")))
+        let jobs: Vec<Job> =
+            jobs.map_err(|error| Failure::error(format!("the jobs cannot be listed: {error}")))?;
+        if jobs.is_empty() && !self.allow_unknown {
+            self.check_names(all).await?;
+        }
+        Ok(jobs)
     }
 }
 

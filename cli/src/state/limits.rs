@@ -5,7 +5,6 @@ use funk_state::{EntityClient, LimitNumbers, LimitStatus, Rate};
 
 use super::archive::times::{duration, spelled_out};
 use crate::failure::Failure;
-use crate::output::errln;
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("numbers").multiple(true).requires("set")))]
@@ -22,6 +21,9 @@ pub(super) struct Options {
     /// With --set: how many steps may begin in a period, such as 100/1m or 5/s
     #[arg(long, value_name = "COUNT/PERIOD", group = "numbers", value_parser = rate)]
     rate: Option<Rate>,
+    /// With --set: accept a limit that no step has named in the last seven days
+    #[arg(long, requires = "set")]
+    allow_unknown: bool,
     /// Return all numbers of this limit to those of the program
     #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "numbers"])]
     unset: Option<String>,
@@ -67,27 +69,34 @@ impl Options {
         name: &str,
         known: &[LimitStatus],
     ) -> Result<(), Failure> {
-        let names = Vec::from_iter(known.iter().map(|limit| limit.name.as_str()));
-        let unknown = (!names.contains(&name)).then(|| match names.is_empty() {
-            true => format!("no step has named the limit {name:?}, or any other"),
-            false => format!(
-                "no step has named the limit {name:?}; there are: {}",
-                names.join(", ")
-            ),
-        });
         if self.unset.is_some() {
-            unknown.map_or(Ok(()), |text| Err(Failure::error(text)))?;
+            check_name(name, known).map_err(Failure::error)?;
             return entities.reset_limit(name).await.map_err(Failure::error);
+        }
+        if !self.allow_unknown {
+            check_name(name, known).map_err(|text| {
+                Failure::error(text + ". To set it before its first use, add --allow-unknown")
+            })?;
         }
         let mut numbers = LimitNumbers::default();
         (numbers.concurrency, numbers.per_key) = (self.concurrency, self.per_key);
         numbers.rate = self.rate;
         let changed = entities.override_limit(name, numbers).await;
-        changed.map_err(Failure::error)?;
-        if let Some(text) = unknown {
-            errln!("funk state: {text}. If the name is misspelt, undo this with --unset {name}");
-        }
-        Ok(())
+        changed.map_err(Failure::error)
+    }
+}
+
+pub(super) fn check_name(name: &str, known: &[LimitStatus]) -> Result<(), String> {
+    let names = Vec::from_iter(known.iter().map(|limit| limit.name.as_str()));
+    match &names[..] {
+        names if names.contains(&name) => Ok(()),
+        [] => Err(format!(
+            "no step has named the limit {name:?}, or any other"
+        )),
+        names => Err(format!(
+            "no step has named the limit {name:?}; there are: {}",
+            names.join(", ")
+        )),
     }
 }
 

@@ -75,9 +75,9 @@ impl Report {
         if self.index_bytes > 0 {
             let indexes = HumanBytes(self.index_bytes);
             text.push(String::new());
-            text.push(format!(
+            text.push(crate::hints::complete(&format!(
                 "{indexes} of listings and indexes; see `funk state indexes`"
-            ));
+            )));
         }
         if self.deleted_bytes > 0 {
             let deleted = HumanBytes(self.deleted_bytes);

@@ -243,14 +243,17 @@ fn files_that_do_not_serve_are_named_with_the_way_out() {
         &[
             "client `cli`",
             "node `cli` is needed",
-            "funk ca issue DIR cli`",
+            "funk ca issue DIR cli --force`",
         ],
     );
     let call = |name: &str| {
         let client = ["--tls", &dir, "--client", name];
         scratch.funk(&[&["call", "--connect", "127.0.0.1:1"], &client[..], &["k"]].concat())
     };
-    call("n1").fails(1, &["node `n1`", "client `n1` is needed", "--client`"]);
+    call("n1").fails(
+        1,
+        &["node `n1`", "client `n1` is needed", "--client --force`"],
+    );
     let key = scratch.path().join("certs/n1.key");
     let open = |mode| std::fs::set_permissions(&key, PermissionsExt::from_mode(mode)).unwrap();
     for (mode, named) in [(0o644, "mode 0644"), (0o460, "mode 0460")] {

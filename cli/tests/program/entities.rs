@@ -106,11 +106,14 @@ async fn entities_are_imported_listed_and_exported() {
             .await,
         Ok(8)
     );
-    assert_eq!(state(&["get", "counter", "7"]).json(), [counter(7, 8)]);
+    assert_eq!(state(&["get", "counter", "7"]).json()[0]["state"], 8);
     assert_eq!(state(&["list", "note"]).succeeds(), "note a\\u{1b}b\n");
     assert_eq!(state(&["list", "--json"]).json().len(), 301);
     assert_eq!(state(&["export", "note"]).json(), [note]);
-    state(&["get", "counter", "x"]).fails(1, &["there is no counter"]);
+    let missing = state(&["get", "counter", "x"]);
+    missing.fails(1, &["there is no counter"]);
+    let hint = Vec::from_iter(missing.err.split('`').nth(1).unwrap().split(' ').skip(1));
+    assert_eq!(scratch.funk(&hint).succeeds().lines().count(), 300);
     state(&["get", "cart", "7"]).fails(1, &["no kind \"cart\"", "counter"]);
     for (line, reason) in [
         ("{", "no exported entity"),

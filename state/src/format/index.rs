@@ -382,7 +382,9 @@ impl Catalog {
             )
             .and_then(|()| Error::check_size(what, all, MAX_DECLARED_INDEXES))
             .map_err(|error| {
-                error.map_message(|text| text + "; remove one with `funk state drop-index`")
+                error.map_message(|text| {
+                    text + "; remove one with `funk state drop-index KIND NAME`"
+                })
             })?;
         }
         self.begin_pass(id, version, false);

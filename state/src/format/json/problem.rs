@@ -23,7 +23,7 @@ pub(crate) enum Reason {
     )]
     Migration,
     #[error(
-        "does not fit the type; convert it with `Kind::version`, or repair it with `funk state import`"
+        "does not fit the type; convert it with `Kind::version`, or repair it with `funk state import FILE`"
     )]
     Mismatch,
     #[error(

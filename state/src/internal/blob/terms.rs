@@ -36,7 +36,7 @@ impl Blob {
         {
             true => Ok(()),
             false => Err(Error::invalid(format!(
-                "{id} is declared or is being dropped, so its terms cannot be set one by one; send them with its version, or remove it with `funk state drop-index`"
+                "{id} is declared or is being dropped, so its terms cannot be set one by one; send them with its version, or remove it with `funk state drop-index KIND NAME`"
             ))),
         }
     }

@@ -54,7 +54,7 @@ impl Feed {
                     Error::new(
                         ErrorKind::Unreadable,
                         format!(
-                            "the position of {name:?} is corrupt; remove it with `funk state feed --forget`"
+                            "the position of {name:?} is corrupt; remove it with `funk state feed --forget NAME`"
                         ),
                     )
                 };
@@ -72,7 +72,7 @@ impl Feed {
         let mut readers = self.stored_readers().await?;
         match readers.remove(name) {
             None if readers.len() >= MAX_READERS => Err(Error::invalid(format!(
-                "the feed has {MAX_READERS} readers already; remove one with `funk state feed --forget`"
+                "the feed has {MAX_READERS} readers already; remove one with `funk state feed --forget NAME`"
             ))),
             reader => Ok(reader),
         }

@@ -116,7 +116,7 @@ impl<'a> Scanner<'a> {
             Error::new(
                 ErrorKind::Unreadable,
                 format!(
-                    "the record of {entity} is corrupt; replace or delete it with `funk state`"
+                    "the record of {entity} is corrupt; replace or delete it with `funk state import FILE --allow-delete`"
                 ),
             )
         };

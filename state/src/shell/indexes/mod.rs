@@ -143,7 +143,7 @@ impl Indexes {
             IndexCall::Declare(id, version) => {
                 if self.has_explicit_terms(owned, &id).await? {
                     return Err(Error::invalid(format!(
-                        "{id} has terms that were set one by one, so it cannot have a version; use another name, or delete them with `funk state drop-index`"
+                        "{id} has terms that were set one by one, so it cannot have a version; use another name, or delete them with `funk state drop-index KIND NAME`"
                     )));
                 }
                 self.amend_catalog(owned, |catalog, _| catalog.declare(&id, version))

@@ -224,7 +224,7 @@ impl Indexes {
         if is_marked(self.records.snapshot(owned, &entity).await?) {
             self.revert_if_unused(id, version.unwrap_or(0)).await;
             let message = format!(
-                "the program on {} does not derive this version of {id}; complete its rollout, or remove the index with `funk state drop-index`",
+                "the program on {} does not derive this version of {id}; complete its rollout, or remove the index with `funk state drop-index KIND NAME`",
                 self.node.name()
             );
             return Err(Error::new(ErrorKind::Unavailable, message));

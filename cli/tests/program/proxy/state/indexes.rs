@@ -210,7 +210,7 @@ fn terms_of_an_index_are_either_set_one_by_one_or_declared() {
     assert_eq!(run("find proxy item"), "ann\n");
 
     drop_index();
-    assert_eq!(run("find proxy item"), "");
+    assert_eq!(run("find proxy item --allow-unknown"), "");
     change(
         &proxy,
         "bob",

@@ -93,13 +93,20 @@ fn a_kind_needs_a_route_or_an_entity() {
     std::fs::write(&routes, "/carts/{key} kind=cart").unwrap();
     let site = Site::new("state-kinds-known", &format!("--routes-file {routes}"));
     site.import(r#"{"kind":"note","key":"a","text":"1"}"#)
+        .fails(1, &["line 1", "no kind \"note\"", "--allow-unknown"]);
+    let file = site.scratch.join("lines");
+    site.state(&format!("import {file} --allow-unknown"))
         .succeeds();
+    std::fs::write(&file, r#"{"kind":"notes","key":"a"}"#).unwrap();
+    site.state(&format!("import {file} --allow-delete"))
+        .fails(1, &["no kind \"notes\""]);
     for command in [
         "list KIND",
         "export KIND",
         "find KIND",
         "get KIND a",
         "jobs KIND a",
+        "jobs --kind KIND",
         "messages KIND a",
         "messages KIND a --rejected",
     ] {
@@ -111,11 +118,26 @@ fn a_kind_needs_a_route_or_an_entity() {
         "retry notes a",
         "discard notes a --all",
         "drop-index notes a",
+        "changes --kind notes",
     ] {
         site.state(repair).fails(1, &["no kind \"notes\""]);
     }
     site.state("find note unknown")
-        .fails(0, &["no index \"unknown\""]);
+        .fails(1, &["no index \"unknown\""]);
+    let addr = site.proxy.node.addr.to_string();
+    for command in [
+        "state compact --forget n9",
+        "ctl endpoints n9",
+        "ctl shards --node n9",
+        "ctl plan --without n9",
+        "ctl history --shard 99999",
+    ] {
+        let words = Vec::from_iter(command.split(' '));
+        let ran = site
+            .scratch
+            .funk(&[&words[..], &["--connect", &addr]].concat());
+        ran.fails(1, &[words[words.len() - 1]]);
+    }
     assert_eq!(site.state("export cart").succeeds(), "");
     assert!(!site.state("indexes").succeeds().contains("notes"));
 }
@@ -168,7 +190,10 @@ fn a_repair_of_one_line_keeps_its_messages_and_the_jobs_of_other_keys() {
     );
     site.proxy.value("ann").is(200, "200");
     let lines = site.state("get proxy ann --rows").succeeds().to_owned();
-    let summary = site.import(&lines).json().remove(0);
+    let summary = site
+        .import(&lines.replace("later", "edited"))
+        .json()
+        .remove(0);
     assert_eq!(
         [&summary["messages"], &summary["discarded_messages"]],
         [1, 1]
@@ -180,6 +205,26 @@ fn a_repair_of_one_line_keeps_its_messages_and_the_jobs_of_other_keys() {
         String::is_empty,
     );
     site.proxy.value("video").is(200, "encoded");
+}
+
+#[test]
+fn o8a_an_import_refuses_a_key_that_has_changed_since_its_get() {
+    let site = Site::new("state-revision", "");
+    let key = "-a'b";
+    site.proxy.store(key, "1");
+    let addr = site.proxy.node.addr.to_string();
+    let get = ["state", "get", "--connect", &addr, "--", "proxy", key];
+    let line = site.scratch.funk(&get).succeeds().to_owned();
+    site.proxy.store(key, "2");
+    let hint = format!(r"`funk state get --connect {addr} -- proxy '-a'\''b'`");
+    site.import(&line)
+        .fails(1, &["line 1", "has changed", &hint, "--force"]);
+    site.import(&line.repeat(2))
+        .fails(1, &["line 2", "earlier line"]);
+    site.proxy.value(key).is(200, "2");
+    let file = site.scratch.join("lines");
+    site.state(&format!("import {file} --force")).succeeds();
+    site.proxy.value(key).is(200, "1");
 }
 
 #[test]
@@ -207,6 +252,11 @@ fn w14_failed_jobs_are_listed_resumed_and_discarded_by_filters() {
     assert_eq!(keys("--job ship"), "ab");
     assert_eq!(keys("--failed --error down"), "ca");
     assert_eq!(keys("--state waiting"), "");
+    assert_eq!(keys("--state waiting --job ship"), "");
+    for mistyped in ["jobs", "jobs proxy a", "retry --failed", "cancel --failed"] {
+        site.state(&format!("{mistyped} --job shpi"))
+            .fails(1, &["no job has the name", "--allow-unknown"]);
+    }
     let line = site.state("jobs proxy b").succeeds().to_owned();
     assert!(
         line.contains("can be resumed") && line.contains("lost"),

@@ -179,9 +179,10 @@ fn a_limit_is_paused_and_reset(scratch: &Scratch, store: &str) {
     let run = |arguments| state(scratch, &proxy, arguments);
     request(&proxy, "k", &["PUT /jobs/a"], 200);
     run("limits --unset mail").fails(1, &["no step has named"]);
-    run("limits --set mail --per-key 0").fails(1, &["1 to 10,000"]);
+    run("limits --set mail --concurrency 0").fails(1, &["no step has named", "--allow-unknown"]);
+    run("limits --set mail --per-key 0 --allow-unknown").fails(1, &["1 to 10,000"]);
     run("limits --set mail --rate 5/0s").fails(2, &["such as 100/1m"]);
-    let paused = run("limits --set mail --concurrency 0 --rate 5/s");
+    let paused = run("limits --set mail --concurrency 0 --rate 5/s --allow-unknown");
     assert!(paused.succeeds().contains("paused by an operator"));
 
     let step = "/steps/send?errors=true&limit=mail&key=a%20b&concurrency=3&per_key=2";
@@ -196,7 +197,8 @@ fn a_limit_is_paused_and_reset(scratch: &Scratch, store: &str) {
     };
     let text = r#""a" waits for the limit "mail" with the key "a b" in the step "send""#;
     until(jobs, |jobs| jobs.contains(text));
-    assert_eq!(run("jobs --limit other").succeeds(), "");
+    run("jobs --limit other").fails(1, &["there are: mail"]);
+    assert_eq!(run("jobs --limit other --allow-unknown").succeeds(), "");
     let line = r#"{"name":"mail","concurrency":0,"per_key":2,"rate":{"count":5,"period_ms":1000},"is_overridden":true,"running":0,"waiting":1,"#;
     assert!(run("limits --json").succeeds().starts_with(line));
 

@@ -1,0 +1,120 @@
+//! Makes the commands in messages work as they are printed.
+//!
+//! A message has a command in backticks, without the flags that reach the cluster: the nodes, which write many of them, do not know those.
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Write;
+use std::sync::OnceLock;
+
+use clap::CommandFactory;
+
+use crate::Program;
+
+/// How this process has reached its cluster.
+static CONNECTION: OnceLock<Connection> = OnceLock::new();
+
+struct Connection {
+    addresses: Vec<String>,
+    /// All flags but `--connect`.
+    flags: Vec<String>,
+}
+
+/// Only the first call counts, because later clients ask single nodes of the same cluster.
+pub(crate) fn remember(addresses: Vec<String>, flags: Vec<String>) {
+    _ = CONNECTION.set(Connection { addresses, flags });
+}
+
+/// Adds this process's flags to each command in a message. Not for stored data, which may look like a command.
+pub(crate) fn complete(message: &str) -> String {
+    match CONNECTION.get() {
+        Some(connection) => connection.complete(message),
+        None => message.to_owned(),
+    }
+}
+
+/// A word for a shell. It has no backtick, and nothing that the output would escape.
+pub(crate) fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "@%+=:,./-_".contains(c);
+    let is_literal =
+        |c: char| c != '`' && (c.is_ascii_graphic() || c == ' ' || c.is_alphanumeric());
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    if word.chars().all(is_literal) {
+        return format!("'{}'", word.replace('\'', r"'\''"));
+    }
+    let mut quoted = "$'".to_owned();
+    for byte in word.bytes() {
+        match char::from(byte) {
+            c if c == ' ' || is_plain(c) => quoted.push(c),
+            _ => write!(quoted, r"\x{byte:02x}").expect("a string takes anything"),
+        }
+    }
+    quoted + "'"
+}
+
+/// Quotes the operands of a command. They must come last, because one that looks like a flag needs `--` before it.
+pub(crate) fn operands(words: &[&str]) -> String {
+    let end_of_flags = words.iter().any(|word| word.starts_with('-'));
+    let end_of_flags = end_of_flags.then(|| "--".to_owned());
+    let quoted = words.iter().map(|word| quote(word));
+    Vec::from_iter(end_of_flags.into_iter().chain(quoted)).join(" ")
+}
+
+impl Connection {
+    fn complete(&self, message: &str) -> String {
+        let (mut completed, mut rest) = (String::new(), message);
+        while let Some(start) = rest.find("`funk ")
+            && let (before, after) = rest.split_at(start + 1)
+            && let Some((command, after)) = after.split_once('`')
+        {
+            completed += before;
+            completed += self.with_flags(command).as_deref().unwrap_or(command);
+            completed.push('`');
+            rest = after;
+        }
+        completed + rest
+    }
+
+    /// `None` if the command needs none, has them, or is only named.
+    fn with_flags(&self, text: &str) -> Option<String> {
+        let (program, words) = (Program::command(), Vec::from_iter(text.split(' ')));
+        let (mut command, mut depth) = (&program, 1);
+        while let Some(inner) = words
+            .get(depth)
+            .and_then(|word| command.find_subcommand(word))
+        {
+            (command, depth) = (inner, depth + 1);
+        }
+        let connect = command
+            .get_arguments()
+            .find(|flag| flag.get_id() == "connect")?;
+        let is_only_named = || {
+            let parsed = program.clone().try_get_matches_from(&words);
+            depth == words.len() && parsed.is_err()
+        };
+        if words.contains(&"--connect") || is_only_named() {
+            return None;
+        }
+        let addresses = match connect.get_value_delimiter() {
+            Some(_) => self.addresses.join(","),
+            None => self.addresses.first()?.clone(),
+        };
+        let is_default = connect
+            .get_default_values()
+            .iter()
+            .any(|it| *it == *addresses);
+        let connect = (!is_default).then(|| ["--connect".to_owned(), addresses]);
+        let flags = connect.iter().flatten().chain(&self.flags);
+        let flags = Vec::from_iter(flags.map(|word| quote(word)));
+        // No flag may follow `--`.
+        let (before, after) = words.split_at(match words.contains(&"--") {
+            true => depth,
+            false => words.len(),
+        });
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        Some([before, &flags, after].concat().join(" "))
+    }
+}
