@@ -83,7 +83,7 @@ fn no_header_of_the_protocol_passes_in_either_direction() {
         ("", "/c/ann"),
     ] {
         let proxy = Puppet::alone(&scratch, arguments);
-        let headers = format!("{all}{overrides}TE: trailers\r\nfunk-own: kept\r\nx_own: kept\r\n");
+        let headers = format!("{all}{overrides}TE: trailers\r\nfunk-own: kept\r\nx-own: kept\r\n");
         let (mut client, mut handler) = proxy.call(&format!("GET {path}"), &headers);
         let head = &handler.request.head;
         assert!(!head.contains("forged"), "{arguments} {path}: {head}");
