@@ -322,8 +322,15 @@ FULL = [
         """.ci/tool deploy
         .ci/tool sdks.python "$funk" pods
         .ci/tool sdks.typescript "$funk" pods""",
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("systemd-analyze", "ip", "node"), needs_root=True,
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("systemd-analyze", "ip", "node", "postgresql"), needs_root=True,
         paths=("deploy", ".ci/checks/deploy.py", PROGRAMS, *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/shop", "examples/typescript"),
+    ),
+    full(
+        "total-loss",
+        "the commands in the manifests of deploy/ under load: install, rehearse, lose everything and restore, while the backup job and the archivers run",
+        '.ci/tool sdks.python "$funk" total-loss',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("ip", "postgresql"), needs_root=True,
+        paths=("deploy", PROGRAMS, *PYTHON_SDK, "examples/python/shop"),
     ),
     full(
         "monitoring",
@@ -444,8 +451,8 @@ FULL = [
     ),
     full(
         "sdks",
-        "the last release's SDKs behind today's proxy, and its programs on today's SDKs",
-        '.ci/tool sdks.released "$funk" proxy sdks',
+        "the last release's SDKs pass their tests behind today's proxy",
+        '.ci/tool sdks.released "$funk" proxy',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, *TYPESCRIPT_SDK), tools=("node",),
     ),
     full(

@@ -59,7 +59,7 @@ class Drill:
             return list(pool.map(send, range(len(self.keys))))
 
     def count_failed(self) -> int:
-        return len(listed_jobs(self.cluster, "--failed", "--job", "fulfil", "--error", "the carrier is down"))
+        return len(listed_jobs(self.cluster, "--failed", "--job", "fulfil", "--allow-unknown", "--error", "the carrier is down"))
 
     def fail_all(self) -> None:
         self.request_all("POST")
@@ -73,7 +73,7 @@ class Drill:
         """Starts the command unless it runs or has succeeded, as an operator would. Returns the number of jobs that have shipped."""
         if not self.command or self.command.poll():
             rate = max(1, len(self.keys) // DURATION)
-            self.command = self.cluster.spawn("retry", self.cluster.command("state", "retry", "--failed", "--job", "fulfil", "--rate", str(rate)))
+            self.command = self.cluster.spawn("retry", self.cluster.command("state", "retry", "--failed", "--job", "fulfil", "--allow-unknown", "--rate", str(rate)))
             self.command.is_watched = False
         return self.count("shipment")
 

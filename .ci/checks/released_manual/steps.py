@@ -26,6 +26,8 @@ STEPS = [
         old="builder.bootstrap_expect(3)",
         new='builder.storage(funk::Storage::dir("data")).bootstrap_expect(3)',
     ),
+    Step(row="Pass `recheck`", file="examples/python/room/room.py", old=".tail(after, ", new=".tail(after, recheck=lambda: True, "),
+    Step(row="Pass `recheck`", file="examples/typescript/room.ts", old="signal: closed.signal })", new="signal: closed.signal, recheck: () => true })"),
 ]
 
 

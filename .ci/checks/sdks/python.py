@@ -1,4 +1,4 @@
-"""Checks the Python SDK with a built program. Without a PART it runs all but `pods`:
+"""Checks the Python SDK with a built program. Without a PART it runs all but the last two:
 
   install      only installs the packages
   types        the types and the planted mistakes, with mypy and pyright
@@ -8,6 +8,7 @@
   examples     that chaos run, also with a counter in memory; the examples under chaos (shop, room and search on both stores);
                200 turns of LangGraph
   pods         the shop with the flags, users and mounts of the manifests; it needs root
+  total-loss   the same shop through a total loss, with the commands of the manifests; it needs root
 
 Different parts can run at the same time. The random choices of `tests` have a fixed seed, which FUNK_FIRST_SEED replaces.
 """
@@ -105,6 +106,10 @@ def pods(options: Options) -> None:
     run_pods(options.funk, "python", uvicorn("shop"), cwd=ROOT / "examples/python/shop", mounted=TOOLS)
 
 
+def total_loss(options: Options) -> None:
+    run(install() / "python3", ROOT / ".ci/tool", "programs.total_loss", options.funk, cwd=ROOT / "examples/python/shop", env={"CARGO_TARGET_DIR": TOOLS})
+
+
 PARTS: dict[str, Part] = {
     "install": lambda _: install(),
     "types": types,
@@ -113,6 +118,7 @@ PARTS: dict[str, Part] = {
     "quickstart": quickstart,
     "examples": examples,
     "pods": pods,
+    "total-loss": total_loss,
 }
 
 

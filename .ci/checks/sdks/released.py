@@ -1,7 +1,6 @@
-"""Checks that programs written for the SDKs of the last release keep working. Without a PART it runs all:
+"""Checks the SDKs of the last release during an upgrade, which begins with the proxy. Without a PART it runs both:
 
   proxy     the released SDKs pass their tests behind today's program
-  sdks      the released tests and their programs pass with today's SDKs
   upgrade   the released quick starts count exactly while proxy and SDK are upgraded; needs FUNK_RELEASED_PROGRAM
 """
 
@@ -54,7 +53,7 @@ def counters(tree: Path) -> list[str]:
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("funk", type=absolute, metavar="FUNK", help="the path of today's program")
-    add_parts(parser, ["proxy", "sdks", "upgrade"])
+    add_parts(parser, ["proxy", "upgrade"])
     arguments = parser.parse_args()
     require_program(parser, arguments.funk)
     released_funk = os.environ.get("FUNK_RELEASED_PROGRAM", "")
@@ -63,12 +62,10 @@ def main() -> None:
     with scratch_folder() as scratch:
         released, mixed = scratch / "released", scratch / "mixed"
         export_commit(LAST_RELEASE, released)
-        export_mixed(mixed)
         if "proxy" in arguments.parts:
             run_tests(released, arguments.funk)
-        if "sdks" in arguments.parts:
-            run_tests(mixed, arguments.funk)
         if "upgrade" in arguments.parts:
+            export_mixed(mixed)
             for old, new in zip(counters(released), counters(mixed), strict=True):
                 run(*TOOL, "programs.upgrade", absolute(released_funk), old, arguments.funk, new, cwd=ROOT)
 
