@@ -44,7 +44,7 @@ def check(cluster: PlainCluster, proxies: Cluster) -> None:
     proxy.program_port, proxies.settings["bootstrap-expect"] = cluster.nodes[0].probe_port, "1"
     proxies.launch(proxy)
     # Only a limit that exists has gauges.
-    until("a limit to be set", lambda: proxies.attempt("state", "limits", "--set", "mail", "--concurrency", "0").returncode == 0, TIMEOUT)
+    until("a limit to be set", lambda: proxies.attempt("state", "limits", "--set", "mail", "--concurrency", "0", "--allow-unknown").returncode == 0, TIMEOUT)
     nodes, port, file = [*cluster.nodes, proxy], cluster.port(), cluster.folder / "prometheus.yml"
     config: dict[str, object] = {"global": {"scrape_interval": "1s"}, "rule_files": [str(DOCS / "alerts.yaml")]}
     config["scrape_configs"] = [{"job_name": "funk", "static_configs": [{"targets": [f"127.0.0.1:{node.probe_port}" for node in nodes]}]}]
