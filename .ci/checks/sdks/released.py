@@ -19,6 +19,8 @@ from . import python, typescript
 
 # The release pins other packages, which would replace those of today's tests in a shared folder.
 TOOLS = TARGET / "released-sdks"
+# The changelog's step for clients that send `X-Forwarded-Proto`, as some of the released tests do.
+UPGRADE_STEPS = {"FUNK_TRUSTED_PROXIES": "127.0.0.1"}
 
 
 def export_mixed(tree: Path) -> None:
@@ -35,7 +37,7 @@ def run_tests(tree: Path, funk: Path) -> None:
     # The scripts replace the copy of the SDK in their folder.
     with locked(TOOLS.name):
         for module in ("sdks.python", "sdks.typescript"):
-            run(sys.executable, tree / ".ci/tool", module, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS})
+            run(sys.executable, tree / ".ci/tool", module, funk, "tests", env={"CARGO_TARGET_DIR": TOOLS, **UPGRADE_STEPS})
 
 
 def counters(tree: Path) -> list[str]:
