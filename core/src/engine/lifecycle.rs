@@ -299,7 +299,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.leaving_since.is_some()
     }
 

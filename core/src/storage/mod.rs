@@ -143,8 +143,12 @@ impl Storage {
         slot.as_ref()?.stores.origin().map(|origin| origin.cluster)
     }
 
-    pub(crate) fn is_dir(&self) -> bool {
-        matches!(self.medium, Medium::Files(Location::Dir(_)))
+    /// The data directory, unless the log is in memory or on a simulated disk.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.medium {
+            Medium::Files(Location::Dir(dir)) => Some(dir),
+            _ => None,
+        }
     }
 
     pub(crate) fn has_files(&self) -> bool {

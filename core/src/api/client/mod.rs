@@ -344,8 +344,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As for those methods, and [`CordonError::Unreachable`] if the node at `addr` does not respond. The change may then
-    /// have been made.
+    /// As for those methods. [`CordonError::NotAllowed`] unless the client has an operator's certificate, and
+    /// [`CordonError::Unreachable`] if the node at `addr` does not respond. The change may then have been made.
     ///
     /// # Cancel safety
     ///

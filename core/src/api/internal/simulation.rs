@@ -26,7 +26,7 @@ impl Builder {
         let chosen = self.parts.storage.as_ref();
         let is_in_memory =
             self.settings.kind != MemberKind::NonMember && !chosen.is_some_and(Storage::has_files);
-        if chosen.is_some_and(Storage::is_dir) {
+        if chosen.and_then(Storage::path).is_some() {
             self.parts.storage = Some(disk);
         }
         if let Some(entries) = snapshot_every
