@@ -9,6 +9,7 @@ use std::time::Duration;
 use funk::runtime::Environment;
 use funk::transport::{Transport, TransportError};
 use funk::{Builder, Cluster, NodeId, StartError, Storage, StorageError};
+use funk_quic::internal::files;
 use funk_quic::{QuicConfig, QuicTransport};
 
 use crate::credentials::{self, Identity};
@@ -22,6 +23,8 @@ use crate::validation::Validated;
 /// The first port that a node tries if it was given none, and how many.
 const FIRST_PORT: u16 = 7_401;
 const PORTS: u16 = 64;
+/// The file in the data directory with the port that the node has chosen last.
+const PORT_FILE: &str = "port";
 
 /// A node that has its port and its certificate, and can be started.
 #[derive(Debug)]
@@ -79,7 +82,7 @@ impl Loaded {
     ///
     /// Everything that is wrong with the settings; otherwise the first thing that fails.
     pub fn prepare(self) -> Result<PreparedNode, SetupError> {
-        for variable in &self.unknown_variables {
+        for variable in self.unknown_variables() {
             tracing::warn!(
                 variable,
                 "this variable is not a setting; `funk config check` lists them"
@@ -131,6 +134,7 @@ impl PreparedNode {
         self,
         describe: impl FnOnce(Builder) -> Builder,
     ) -> Result<Cluster, SetupError> {
+        let port = self.local_addr().port();
         let (mut loaded, checked) = (self.loaded, self.checked);
         let config = &loaded.config;
         let (mut addresses, mut names) = (Vec::new(), Vec::new());
@@ -180,13 +184,20 @@ impl PreparedNode {
         if builder.lacks_storage() {
             builder = builder.storage(Storage::memory());
         }
+        let config = &loaded.config;
+        if loaded.has_state && !discovers && config.listen.is_none() && config.join.is_empty() {
+            builder = builder.joins_no_cluster();
+        }
         let started = builder.start().await;
         let cluster = started.map_err(|error| match error {
             StartError::Storage(error) => data_directory(error),
             error => SetupError::other(error),
         })?;
+        if let Some(dir) = config.data_dir.as_ref().filter(|_| config.listen.is_none()) {
+            remember_port(dir, port);
+        }
         if discovers {
-            Discovery::begin(&cluster, loaded.config.tls.is_some());
+            Discovery::begin(&cluster, config.tls.is_some());
         }
         Ok(cluster)
     }
@@ -203,6 +214,20 @@ fn data_directory(error: StorageError) -> SetupError {
         }
         _ => SetupError::new(SetupProblem::DataDirectory, message),
     }
+}
+
+/// Without this, two services that restart in another order would swap their ports, and operators would reach the wrong one.
+fn remember_port(dir: &Path, port: u16) {
+    if remembered_port(dir) != Some(port)
+        && let Err(error) = files::replace(&dir.join(PORT_FILE), &format!("{port}\n"))
+    {
+        tracing::warn!(%error, "the node may choose another port at its next start; set --listen");
+    }
+}
+
+fn remembered_port(dir: &Path) -> Option<u16> {
+    let text = files::read(&dir.join(PORT_FILE)).ok()?;
+    text.trim().parse().ok()
 }
 
 /// The name that the data directory knows, or a new one.
@@ -297,7 +322,8 @@ fn bind(
         Some(_) => Ipv4Addr::UNSPECIFIED,
         None => Ipv4Addr::LOCALHOST,
     };
-    let ports = FIRST_PORT..FIRST_PORT + PORTS;
+    let earlier = config.data_dir.as_deref().and_then(remembered_port);
+    let ports = earlier.into_iter().chain(FIRST_PORT..FIRST_PORT + PORTS);
     let all = ports.map(|port| SocketAddr::from((ip, port)));
     identity.bind_first(all, quic).map_err(failed)
 }

@@ -16,7 +16,7 @@ pub struct Config {
     #[cfg_attr(feature = "clap", arg(long, value_name = "NAME"))]
     pub name: Option<String>,
     /// UDP address to listen on; port 0 picks a free port. With 0.0.0.0 or `[::]` the node advertises the source address of its
-    /// packets, and follows changes of it (default: the first free port from 7401 on; on all interfaces with --tls, otherwise on
+    /// packets, and follows changes of it (default: its earlier port, or the first free one from 7401 on; on all interfaces with --tls, otherwise on
     /// loopback)
     #[cfg_attr(feature = "clap", arg(long, value_name = "ADDR"))]
     pub listen: Option<String>,

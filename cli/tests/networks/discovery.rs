@@ -61,3 +61,25 @@ fn nodes_on_one_network_are_a_cluster_without_being_told() {
     let leaders: BTreeSet<String> = leaders.collect();
     assert_eq!(leaders.len(), 1, "{leaders:?}");
 }
+
+#[test]
+fn a_node_returns_to_the_port_that_it_has_chosen() {
+    let mut test_dir = TestDir::new("chosen-port");
+    let Some(network) = network(&mut test_dir) else {
+        return;
+    };
+    let (way, home) = (network.way(0), test_dir.folder());
+    let start = |dir: &str| {
+        let mut command = Command::new(&way[0]);
+        command.args(&way[1..]).arg(env!("CARGO_BIN_EXE_funk"));
+        command.args(["node", "--json", "--discover=false", "--data-dir"]);
+        command.arg(home.join(dir)).env("XDG_DATA_HOME", home);
+        let mut node = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let mut lines = BufReader::new(node.0.stdout.take().unwrap()).lines();
+        let listening: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
+        (node, listening["addr"].clone())
+    };
+    let [first, (second, address)] = ["first", "second"].map(start);
+    drop((first, second));
+    assert_eq!(start("second").1, address);
+}

@@ -284,6 +284,8 @@ declare_mutants! {
     CopyStopsOriginal = "copy-stops-original",
     /// A recovered node starts although it has met its original, which serves (rule B4a).
     CopyIgnoresOriginal = "copy-ignores-original",
+    /// A new node that was given no address joins the cluster that finds it (rule B5).
+    StrangerJoins = "stranger-joins",
     /// The log acknowledges writes after its files were deleted (rule 12 of the store).
     DeletedLogAcknowledged = "deleted-log-acknowledged",
     /// A call to an owner that this node cannot reach is not relayed (rule C8).

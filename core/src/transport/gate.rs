@@ -22,6 +22,8 @@ pub struct ClusterGate {
     cluster: Arc<Mutex<Option<ClusterId>>>,
     /// On a non-member, the cluster to whose nodes it keeps (rule M25). It is checked, but not sent.
     followed: Arc<Mutex<Option<ClusterId>>>,
+    /// Whether the nodes of all clusters are refused while this node has none (rule B5).
+    joins_no_cluster: bool,
     rank: Arc<AtomicU64>,
     refused: Option<mpsc::Sender<Rival>>,
 }
@@ -44,10 +46,11 @@ pub struct ForeignCluster {
 
 impl ClusterGate {
     /// A gate, and the peers that it refuses.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Rival>) {
+    pub(crate) fn new(joins_no_cluster: bool) -> (Self, mpsc::Receiver<Rival>) {
         let (refused, receiver) = mpsc::channel(REFUSED_QUEUE);
         let gate = Self {
             refused: Some(refused),
+            joins_no_cluster,
             ..Self::default()
         };
         (gate, receiver)
@@ -100,7 +103,8 @@ impl ClusterGate {
             return Ok(());
         };
         let followed = *self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(ours) = self.cluster().or(followed) else {
+        let none = self.joins_no_cluster && !mutated(Mutant::StrangerJoins);
+        let Some(ours) = self.cluster().or(followed).or(none.then_some(ClusterId(0))) else {
             return Ok(());
         };
         if ours == theirs || mutated(Mutant::NamesBeforeClusters) {

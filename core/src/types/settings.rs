@@ -62,6 +62,9 @@ pub struct Settings {
     /// Whether the node starts with a condition that excludes shards (rule M19).
     #[doc(hidden)]
     pub starts_impaired: bool,
+    /// Whether a node without a log stops when a cluster finds it, instead of joining that (rule B5).
+    #[doc(hidden)]
+    pub joins_no_cluster: bool,
     /// The protocol's timeouts and intervals.
     pub timing: Timing,
     /// After how many entries of the log a snapshot is taken, at least 1.
@@ -94,6 +97,7 @@ impl Default for Settings {
             admits_all: true,
             starts_unready: false,
             starts_impaired: false,
+            joins_no_cluster: false,
             timing: Timing::default(),
             snapshot_every: SNAPSHOT_EVERY,
             versions: VersionRange::SPOKEN,

@@ -21,6 +21,13 @@ impl Builder {
         self.parts.storage.is_none() && self.settings.kind != MemberKind::NonMember
     }
 
+    /// Makes a node without a log stop when a cluster finds it (rule B5). For a node that was given no address, and so may have
+    /// taken that of another service's node.
+    pub fn joins_no_cluster(mut self) -> Self {
+        self.settings.joins_no_cluster = true;
+        self
+    }
+
     /// Keeps shards away from the node until its services have been [ready](crate::Service::ready) once (rule M10a). For `funk proxy`.
     pub fn starts_unready(mut self) -> Self {
         self.settings.starts_unready = true;

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use super::{Driver, Sources};
 use crate::node::{Ending, Node, Status, saving};
 use crate::types::events::NodeState;
+use crate::types::ids::NodeId;
 
 /// How long each step of the cleanup may take after a panic. It may wait for the task that is gone.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,8 +19,10 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 impl Driver {
     pub(super) async fn run(mut self, mut sources: Sources) {
         let node = self.node.clone();
+        let mut was_leaving = false;
         let life = async {
             self.serve(&mut sources).await;
+            was_leaving = self.engine.is_leaving();
             self.stop().await
         };
         let ended = contain(&node, life).await;
@@ -35,8 +38,13 @@ impl Driver {
         }
         clean_up(&node, self.jobs.shutdown()).await;
         if let Some(raft) = &self.raft {
-            if ended.is_some() && node.failure.get().is_some() && raft.has_lost_directory().await {
-                contain(&node, rescue(&node)).await;
+            if ended.is_some()
+                && node.failure.get().is_some()
+                && let Some(dir) = raft.lost_directory().await
+            {
+                // A script that stops a node and deletes its directory at once must not get that directory back.
+                let place = Some(dir).filter(|_| !was_leaving);
+                contain(&node, saving::rescue(&node, place)).await;
             }
             clean_up(&node, raft.stop()).await;
             clean_up(&node, raft.close_store()).await;
@@ -50,6 +58,20 @@ impl Driver {
         self.finish(ended.unwrap_or(Ending::Stopped));
     }
 
+    /// Whether the node has no cluster yet, and must not join one (rule B5).
+    pub(super) fn is_stranger(&self) -> bool {
+        self.engine.config().settings.joins_no_cluster
+            && self.engine.established_cluster().is_none()
+    }
+
+    pub(super) fn stop_as_stranger(&self, member: &NodeId) {
+        let addr = self.node.transport.local_addr();
+        self.node.supervisor.fail(format!(
+            "{member} belongs to a cluster that expects one of its nodes at {addr}, and this node is new. To join that cluster, add \
+             --join with the address of one of its nodes. To run a separate service, choose another address with --listen"
+        ));
+    }
+
     /// Whether the node must stop: its store failed, an entry cannot be applied, or an essential task panicked.
     pub(super) fn has_failed(&self) -> bool {
         let of_raft = || self.raft.as_ref()?.handle.failure().borrow().clone();
@@ -59,21 +81,6 @@ impl Driver {
         self.node.failure.get_or_init(|| reason);
         log_failure(&self.node);
         true
-    }
-}
-
-/// Saves what the node still has in memory and in its open files. It may be the last copy, if other directories were deleted too.
-async fn rescue(node: &Node) {
-    match saving::save_to_new_directory(node).await {
-        Ok(dir) => tracing::error!(
-            node = %node.instance,
-            "the data directory is gone, so the node has saved its log and state in {}; move that to the place of the data directory \
-             before you start the node again",
-            dir.display()
-        ),
-        Err(error) => {
-            tracing::error!(node = %node.instance, error, "the data directory is gone, and the node's log and state could not be saved")
-        }
     }
 }
 

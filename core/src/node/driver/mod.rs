@@ -178,6 +178,7 @@ impl Driver {
                         tracing::debug!(from = %from.instance, %error, "dropped a malformed datagram");
                     }
                 },
+                Wake::Refused(rival) if self.is_stranger() => self.stop_as_stranger(&rival.node),
                 Wake::Refused(rival) => {
                     self.engine.meet_rival(self.now(), rival.clone());
                     let Rival { node, cluster, .. } = rival;

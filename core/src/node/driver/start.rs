@@ -96,7 +96,7 @@ async fn start_node(
         cluster: cluster.clone(),
         instance: instance.clone(),
     };
-    let (gate, refused) = ClusterGate::new();
+    let (gate, refused) = ClusterGate::new(settings.joins_no_cluster);
     let opened = open_and_listen(&essential, &storage, &*transport, &gate, local);
     let (store, stores, incoming) = opened.await?;
     storage.record_incarnation(&environment, boot).await;
@@ -355,8 +355,10 @@ impl RaftMember {
         storage.record_successor(&self.environment, successor).await;
     }
 
-    pub(super) async fn has_lost_directory(&self) -> bool {
-        self.storage.is_dir() && !self.storage.exists(&self.environment).await
+    /// The data directory, if that no longer holds a store.
+    pub(super) async fn lost_directory(&self) -> Option<&std::path::Path> {
+        let dir = self.storage.path()?;
+        (!self.storage.exists(&self.environment).await).then_some(dir)
     }
 
     pub(super) async fn stop(&self) {

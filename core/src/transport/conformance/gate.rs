@@ -31,7 +31,7 @@ impl Gated {
     ) -> Self {
         let local = local(node, boot);
         let transport = fixture.bind(&local.instance.node, None).await;
-        let (gate, refused) = ClusterGate::new();
+        let (gate, refused) = ClusterGate::new(false);
         transport.set_gate(gate.clone());
         let node = Node::start_on(transport, local);
         gate.set_cluster(cluster);

@@ -144,6 +144,25 @@ fn the_initiator_dies_while_the_cluster_forms() {
 }
 
 #[test]
+fn b5_a_new_node_that_was_given_no_address_stops_when_it_meets_a_cluster() {
+    simulate(async {
+        let mut world = crate::common::three(1).await;
+        world.kill("n1").await;
+        // It keeps its seeds, because a node in memory does not wait to be found.
+        let alone = |b: Builder| b.bootstrap_expect(1).joins_no_cluster();
+        let stranger = world
+            .start_with(1, Storage::memory(), alone)
+            .await
+            .cluster
+            .clone();
+        assert!(!stranger.operational(Duration::from_secs(10)).await);
+        assert!(stranger.failure().unwrap().contains("add --join"));
+        world.kill("n1").await;
+        world.settled().await;
+    });
+}
+
+#[test]
 fn a_node_with_seeds_or_state_must_choose_a_storage_and_one_with_seeds_forms_no_cluster() {
     simulate(async {
         let network = MemoryNetwork::new();
