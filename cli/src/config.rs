@@ -56,6 +56,9 @@ pub(crate) fn run(arguments: ConfigArgs) -> Result<u8, Failure> {
     arguments.proxy.0.remove("json");
     let settings = Settings::load(arguments.config, arguments.proxy)?;
     settings.node.verify()?;
+    for variable in settings.node.unknown_variables() {
+        crate::output::errln!("warning: the variable {variable} is not a setting");
+    }
     let rows = settings.node.settings().into_iter();
     let mut rows: Vec<_> = rows
         .map(|row| (row.name, hide_passwords(&row.value), row.origin))

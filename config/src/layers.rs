@@ -67,7 +67,7 @@ pub struct Loaded {
     pub config: Config,
     origins: BTreeMap<String, Origin>,
     /// The `FUNK_*` variables that resemble no setting.
-    pub(crate) unknown_variables: Vec<String>,
+    unknown_variables: Vec<String>,
     /// Whether the node is known to have a replicated state or entities.
     pub(crate) has_state: bool,
 }
@@ -229,6 +229,11 @@ impl Loaded {
             name,
         };
         names().map(setting).collect()
+    }
+
+    /// The `FUNK_*` variables that resemble no setting, and have no effect.
+    pub fn unknown_variables(&self) -> &[String] {
+        &self.unknown_variables
     }
 
     pub(crate) fn origin(&self, name: &str) -> Origin {

@@ -7,6 +7,17 @@ pub(crate) const PREFIX: &str = "FUNK_";
 const LOG: &str = "FUNK_LOG";
 /// A name with so many letters after its prefix may have two mistakes. A shorter one may have one.
 const LONG_NAME: usize = 8;
+/// Words that people add to the name of a setting, as in `FUNK_CLUSTER_NAME`.
+const ADDED_WORDS: [&str; 8] = [
+    "ADDR",
+    "ADDRESS",
+    "DIR",
+    "DIRECTORY",
+    "FILE",
+    "NAME",
+    "PATH",
+    "URL",
+];
 
 /// The variable of a setting: `FUNK_DATA_DIR` for `data-dir`.
 pub(crate) fn of_setting(name: &str) -> String {
@@ -43,7 +54,7 @@ pub(crate) fn unknown(
     variables.into_iter().filter_map(classify).collect()
 }
 
-/// The known variable that differs from `name` only by case, separators, and a letter or two.
+/// The known variable that differs from `name` only by case, separators, a letter or two, or one added word.
 fn nearest(name: &str, known: &[String]) -> Option<String> {
     let letters = |name: &str| {
         let letters = name.to_uppercase().replace(['_', '-', '.', ' '], "");
@@ -54,7 +65,10 @@ fn nearest(name: &str, known: &[String]) -> Option<String> {
         let wanted = letters(variable)?;
         let distance = strsim::damerau_levenshtein(&given, &wanted);
         let allowed = if wanted.len() < LONG_NAME { 1 } else { 2 };
-        (distance <= allowed).then(|| (distance, variable.clone()))
+        let has_added_word = given
+            .strip_prefix(&wanted)
+            .is_some_and(|rest| ADDED_WORDS.contains(&rest));
+        (distance <= allowed || has_added_word).then(|| (distance, variable.clone()))
     };
     known
         .iter()
@@ -96,6 +110,7 @@ mod tests {
             ("FUNK_DATA_DRI", "FUNK_DATA_DIR"),
             ("FUNK_BOOSTRAP_EXPECTS", "FUNK_BOOTSTRAP_EXPECT"),
             ("FUNK_TAGS", "FUNK_TAG"),
+            ("FUNK_JOIN_ADDRESS", "FUNK_JOIN"),
         ] {
             assert_eq!(meaning(name), Some(Some(meant.to_owned())), "{name}");
         }
