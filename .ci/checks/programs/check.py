@@ -4,14 +4,19 @@ Arguments: the program `funk`, the folder with the JavaScript programs, names of
 """
 
 import asyncio
+import atexit
 import json
+import os
+import secrets
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -38,8 +43,17 @@ def node(name: str, *arguments: str) -> list[str]:
     return ["node", f"{NODE_FOLDER}/{name}", *arguments]
 
 
+@cache
+def secret_file() -> str:
+    descriptor, path = tempfile.mkstemp()
+    atexit.register(os.remove, path)
+    with os.fdopen(descriptor, "w") as file:
+        file.write(secrets.token_hex(32))
+    return path
+
+
 def wrapped(place: str) -> list[str]:
-    return ["--key", place, "--wrap-id", place]
+    return ["--key", place, "--wrap-id", place, "--wrap-id-secret", secret_file()]
 
 
 def report(what: str, passed: int, total: int) -> None:
