@@ -6,6 +6,7 @@
 mod tests;
 
 use std::fmt::Write;
+use std::net::SocketAddr;
 use std::sync::OnceLock;
 
 use clap::CommandFactory;
@@ -14,6 +15,8 @@ use crate::Program;
 
 /// How this process has reached its cluster.
 static CONNECTION: OnceLock<Connection> = OnceLock::new();
+/// For the commands that take only one address.
+static RESPONDING: OnceLock<SocketAddr> = OnceLock::new();
 
 struct Connection {
     addresses: Vec<String>,
@@ -24,6 +27,11 @@ struct Connection {
 /// Only the first call counts, because later clients ask single nodes of the same cluster.
 pub(crate) fn remember(addresses: Vec<String>, flags: Vec<String>) {
     _ = CONNECTION.set(Connection { addresses, flags });
+}
+
+/// The first of several addresses may be that of a node that is down.
+pub(crate) fn remember_responding(address: SocketAddr) {
+    _ = RESPONDING.set(address);
 }
 
 /// Adds this process's flags to each command in a message. Not for stored data, which may look like a command.
@@ -98,9 +106,10 @@ impl Connection {
         if words.contains(&"--connect") || is_only_named() {
             return None;
         }
-        let addresses = match connect.get_value_delimiter() {
-            Some(_) => self.addresses.join(","),
-            None => self.addresses.first()?.clone(),
+        let addresses = match (connect.get_value_delimiter(), RESPONDING.get()) {
+            (Some(_), _) => self.addresses.join(","),
+            (None, Some(address)) if self.addresses.len() > 1 => address.to_string(),
+            (None, _) => self.addresses.first()?.clone(),
         };
         let is_default = connect
             .get_default_values()

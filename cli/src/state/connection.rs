@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use funk::{CallError, Client};
+use funk::{CallError, Client, NodeStatus};
 use funk_state::EntityClient;
 
 use crate::arguments::{HostPort, host_port};
@@ -54,9 +54,19 @@ impl Connection {
         &self,
         work: impl AsyncFnOnce(&EntityClient, u32) -> Result<u8, Failure>,
     ) -> Result<u8, Failure> {
+        let work =
+            async |entities: &EntityClient, node: &NodeStatus| work(entities, node.shards).await;
+        self.run_with_node(work).await
+    }
+
+    /// Connects, and gives `work` the status of the node that has responded too.
+    pub(super) async fn run_with_node(
+        &self,
+        work: impl AsyncFnOnce(&EntityClient, &NodeStatus) -> Result<u8, Failure>,
+    ) -> Result<u8, Failure> {
         let (client, addresses) = self.start()?;
-        let result = match self.shards(&client, &addresses).await {
-            Ok(shards) => work(&client.clone().into(), shards).await,
+        let result = match self.member(&client, &addresses).await {
+            Ok(node) => work(&client.clone().into(), &node).await,
             Err(failure) => Err(failure),
         };
         client.close().await;
@@ -87,14 +97,32 @@ impl Connection {
         client: &Client,
         addresses: &[SocketAddr],
     ) -> Result<u32, Failure> {
+        Ok(self.member(client, addresses).await?.shards)
+    }
+
+    /// The status of the first node that has joined the cluster.
+    async fn member(
+        &self,
+        client: &Client,
+        addresses: &[SocketAddr],
+    ) -> Result<NodeStatus, Failure> {
         retry_timeouts(|| async {
-            let mut reason = String::new();
+            let (mut reason, mut starting) = (String::new(), None);
             for address in addresses {
                 reason = match client.status(*address).await {
-                    Ok(status) if status.shards > 0 => return Ok(status.shards),
-                    Ok(_) => "the node has not joined a cluster yet; see `funk status`".to_owned(),
+                    Ok(status) if status.shards > 0 => {
+                        crate::hints::remember_responding(*address);
+                        return Ok(status);
+                    }
+                    Ok(_) => {
+                        starting = Some(*address);
+                        "the node has not joined a cluster yet; see `funk status`".to_owned()
+                    }
                     Err(error) => self.client.explain(&error),
                 };
+            }
+            if let Some(address) = starting {
+                crate::hints::remember_responding(address);
             }
             Err(Failure::error(reason))
         })

@@ -11,6 +11,9 @@ use super::shards::{Item, Shards};
 use crate::failure::Failure;
 use crate::output::errln;
 
+/// A revision that no entity has.
+const UNKNOWN_REVISION: &str = "ffffffffffffffff-ffffffffffffffff";
+
 impl Item for Exported {
     fn text(&self) -> String {
         kind_and_key(self)
@@ -64,10 +67,10 @@ pub(super) async fn get(
     };
     if revision.is_none() {
         errln!(
-            "funk state: warning: the line has no revision until the key's owner is upgraded, so its import would erase later changes"
+            "funk state: warning: the key's owner has no revisions until it is upgraded, so an import of this line needs --force, which erases later changes"
         );
     }
-    entity.revision = revision;
+    entity.revision = Some(revision.unwrap_or_else(|| UNKNOWN_REVISION.to_owned()));
     // Also if none waits, so that importing the line keeps those that arrive.
     entity.messages = match entities.waiting_messages_of(kind, key.clone()).await {
         Ok(found) => Some(found.map_or(0, |found| found.waiting)),

@@ -114,7 +114,9 @@ fn describe_refused(refused: &RefusedKey) -> String {
             operands(&[&entity.kind, entity.key.as_deref().unwrap_or("KEY")])
         ),
         Refusal::TooLarge => "Edit it in smaller steps, or stop its requests first".to_owned(),
-        Refusal::OlderOwner => "Finish the upgrade, and import the file again".to_owned(),
+        Refusal::OlderOwner => {
+            "Finish the upgrade, print it again, and repeat your edit".to_owned()
+        }
         _ => "Check the key and the cluster".to_owned(),
     };
     let key = super::kind_and_key(entity);

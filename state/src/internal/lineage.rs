@@ -31,6 +31,11 @@ impl From<&Moment> for Data {
     }
 }
 
+/// The timeline of the feed that a moment is part of.
+pub fn timeline_of(moment: &Moment) -> u64 {
+    moment.timeline()
+}
+
 /// Reads only the start of a backup.
 pub fn data_of(backup: impl Read) -> Result<Data, BackupError> {
     Ok(Data::from(&Reader::new(backup)?.summary))
@@ -138,7 +143,7 @@ pub async fn restore(
     }
 }
 
-/// Records that some entities have been put back.
+/// Records that some entities have been put back, or that a copy has been taken over.
 pub async fn record(
     client: &EntityClient,
     lineage: &Lineage,

@@ -139,6 +139,11 @@ impl Lineage {
         })
     }
 
+    /// Whether no restore of the whole cluster has followed this one.
+    pub fn is_newest(&self, restore: &Restore) -> bool {
+        self.restores.iter().rfind(|one| one.is_whole()) == Some(restore)
+    }
+
     /// The data that this cluster has restored as its own, since it last became a copy.
     fn inherited(&self) -> impl Iterator<Item = Data> {
         let whole = self.restores.iter().rev().filter(|one| one.is_whole());

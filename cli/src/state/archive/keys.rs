@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use funk::internal::text::Decoder;
+use funk::runtime::Environment;
 use funk_state::archive::Selection;
 use funk_state::limits::MAX_KEY_BYTES;
 
@@ -14,6 +15,8 @@ use crate::failure::Failure;
 use crate::state::backup;
 
 const CHUNK_BYTES: u64 = 64 << 10;
+/// A printed command has at most so many keys.
+const MAX_PRINTED_KEYS: usize = 20;
 
 /// One key on each line. Empty lines are skipped.
 fn read_keys(mut input: impl Read) -> io::Result<BTreeSet<Bytes>> {
@@ -67,6 +70,39 @@ pub(super) fn selection(only: &[String], keys_from: Option<&Path>) -> Result<Sel
         true => Selection::Kind(kind.clone()),
         false => Selection::Keys(kind.clone(), keys),
     })
+}
+
+/// Whether a later command could not read the same keys there, as with standard input or a pipe.
+pub(super) fn is_read_once(path: &Path) -> bool {
+    backup::is_standard(path) || path.starts_with("/dev") || !path.is_file()
+}
+
+/// Moves keys that cannot be read again into the values of `--only`, or else into a file, which it returns.
+pub(super) fn keep(
+    keys: &BTreeSet<Bytes>,
+    only: &mut Vec<String>,
+) -> Result<Option<PathBuf>, Failure> {
+    let keys = keys
+        .iter()
+        .map(|key| String::from_utf8_lossy(key).into_owned());
+    let keys = Vec::from_iter(keys.filter(|key| !only[1..].contains(key)));
+    let is_argument = |key: &String| !key.starts_with('-') && !key.contains(char::is_control);
+    if keys.len() <= MAX_PRINTED_KEYS && keys.iter().all(is_argument) {
+        only.extend(keys);
+        return Ok(None);
+    }
+    let name = format!("funk-keys-{:x}", Environment::current().next_seed());
+    let (path, mut options) = (std::env::temp_dir().join(name), File::options());
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let file = options.write(true).create_new(true).open(&path);
+    match file.and_then(|mut file| writeln!(file, "{}", keys.join("\n"))) {
+        Ok(()) => Ok(Some(path)),
+        Err(error) => Err(Failure::error(format!(
+            "the keys cannot be kept in {} for an undo: {error}; set TMPDIR",
+            path.display()
+        ))),
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Keeps a restore that is run again from undoing what came after it (rule A13).
 
-use std::ops::ControlFlow;
-
 use funk_state::archive::format_time;
 use funk_state::internal::lineage::{Data, Lineage, Request, Restore, Service};
 use serde_json::json;
@@ -21,28 +19,35 @@ pub(super) struct Guard {
     pub(super) is_latest: bool,
     /// The command that repeats it on purpose, without `--again`.
     pub(super) command: String,
+    pub(super) takes_over: bool,
     pub(super) json: bool,
 }
 
-/// Why a restore does not run, with the exit status.
-pub(super) type Stop = ControlFlow<u8>;
+/// What a restore must do.
+pub(super) enum Verdict {
+    Run,
+    /// The cluster has this data as a copy, so only the takeover remains.
+    TakeOver(Data),
+    /// Nothing, but to exit with this status.
+    Stop(u8),
+}
 
 impl Guard {
     /// Without `data`, it stops only a restore whose outcome does not depend on that.
-    pub(super) fn check(&self, lineage: &Lineage, data: Option<Data>) -> Result<Stop, Failure> {
+    pub(super) fn check(&self, lineage: &Lineage, data: Option<Data>) -> Result<Verdict, Failure> {
         let again = self.request.again;
         let Some(earlier) = lineage.repeated_by(&self.request, data) else {
             return match again.zip(data) {
                 Some((id, _)) => Err(Failure::error(format!(
                     "the cluster has had no restore {id:016x} with these arguments or this data; leave out --again. Nothing has changed"
                 ))),
-                None => Ok(Stop::Continue(())),
+                None => Ok(Verdict::Run),
             };
         };
         // The archive's end is then a state of this cluster itself.
         let is_in_place = Some(earlier.data) == data || (self.is_latest && !earlier.is_copy);
         if again == Some(earlier.id) || (data.is_none() && (!is_in_place || again.is_some())) {
-            return Ok(Stop::Continue(()));
+            return Ok(Verdict::Run);
         }
         let problem = if again.is_some() && again != earlier.request.again {
             Some("--again does not name the newest such restore".to_owned())
@@ -52,10 +57,14 @@ impl Guard {
             Some("its arguments now name other data".to_owned())
         } else if earlier.missed_keys > 0 {
             Some(format!("it has left out {} keys", earlier.missed_keys))
-        } else {
+        } else if !(self.takes_over && earlier.is_copy) {
             None
+        } else if lineage.is_newest(earlier) {
+            return Ok(Verdict::TakeOver(earlier.data));
+        } else {
+            Some("another restore has replaced that copy, so it cannot be taken over".to_owned())
         };
-        self.report(earlier, problem).map(Stop::Break)
+        self.report(earlier, problem).map(Verdict::Stop)
     }
 
     fn report(&self, earlier: &Restore, problem: Option<String>) -> Result<u8, Failure> {

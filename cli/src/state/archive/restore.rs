@@ -6,16 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use funk::NodeStatus;
 use funk_config::internal::hide_passwords;
 use funk_state::EntityClient;
 use funk_state::archive::{Archive, ArchiveError, Compression, Moment, Selection, format_time};
-use funk_state::backup::{IfNotEmpty, Summary};
+use funk_state::backup::{BackupError, IfNotEmpty, Summary};
 use funk_state::internal::lineage::{self, Data, Lineage, Plan, Request, Service};
 use indicatif::{HumanBytes, HumanDuration};
 use serde_json::json;
 
 use super::put_back::PutBack;
-use super::repeats::{self, Guard, Stop};
+use super::repeats::{self, Guard, Verdict};
 use super::times::{self, At, now_ms};
 use super::undo::{self, Recipe, Undo};
 use super::{keys, location, owner, show_progress};
@@ -29,9 +30,9 @@ use crate::state::temporary::Temporary;
 
 /// A time that is so recent may still arrive in the archive.
 const MAX_LAG_MS: u64 = 6_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(in crate::state) struct RestoreArgs {
     /// The backup, or - for standard input
     #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "at", "window", "only", "keys_from", "keep_new", "dry_run", "output", "allow_empty"])]
@@ -126,6 +127,38 @@ pub(super) fn unchanged(error: impl std::fmt::Display) -> Failure {
     Failure::error(format!("{error}. Nothing has changed"))
 }
 
+/// Before an operator confirms with --replace, they must see what it would erase. `foreign` is data that is not this cluster's.
+fn load_failure(
+    name: &str,
+    error: BackupError,
+    node: &NodeStatus,
+    foreign: Option<Data>,
+) -> Failure {
+    // Only the owner's text tells this refusal from others.
+    if !matches!(&error, BackupError::Cluster(error) if error.to_string().contains("confirm with --replace"))
+    {
+        return backup::restore_failure(name, error);
+    }
+    let id = node.cluster_id.map(|id| format!(" with the id {id}"));
+    let reached = format!(
+        "this command has reached the node {} at {}, of the cluster {:?}{}",
+        node.node,
+        node.addr,
+        node.cluster.as_str(),
+        id.unwrap_or_default()
+    );
+    Failure::error(match foreign.map(|data| data.source) {
+        None => format!("{reached}\n{error}"),
+        Some(None) => {
+            format!("the data does not name its cluster, so check --connect: {reached}\n{error}")
+        }
+        Some(Some(source)) => format!(
+            "the data is of another cluster, with the id {}, so check --connect: {reached}\n{error}",
+            source.cluster
+        ),
+    })
+}
+
 fn mention_suspension(lineage: &Lineage) {
     if lineage.service == Service::Suspended {
         errln!("all changes are suspended until `funk state resume`");
@@ -189,6 +222,16 @@ impl RestoreArgs {
         format!("{command} --at {time} --window {window}{again}")
     }
 
+    /// This command with `--take-over`. A relative time would name other data by then.
+    fn takeover(&self, guard: &Guard, moment: Option<&Moment>) -> String {
+        let time = moment.filter(|_| !guard.is_latest).map(|moment| {
+            let time = format_time(moment.time_ms());
+            format!(" --at {time} --window {}", moment.window())
+        });
+        let (command, time) = (self.command(&["--replace"]), time.unwrap_or_default());
+        format!("{command}{time} --take-over")
+    }
+
     /// For an undo that deletes entities, perhaps all of them.
     pub(super) fn replacing_undo(&self) -> Recipe {
         let is_missing = |flag: &&str| !self.flags().any(|own| own == *flag);
@@ -224,6 +267,7 @@ impl RestoreArgs {
             request: Request::new(&(origin, at, self.window), selected.as_ref(), self.again),
             is_latest: self.archive.is_some() && !has_time && selected.is_none(),
             command: words.join(" "),
+            takes_over: self.take_over,
             json: self.json,
         }
     }
@@ -235,7 +279,16 @@ impl RestoreArgs {
             return self.restore_file().await;
         };
         let archive = location::open(url)?;
-        let result = self.restore_archive(&archive, url).await;
+        let selection = keys::selection(&self.only, self.keys_from.as_deref())?;
+        // The commands that it prints need the keys too.
+        let mut arguments = self.clone();
+        if let Selection::Keys(_, keys) = &selection
+            && self.keys_from.as_deref().is_some_and(keys::is_read_once)
+            && !self.dry_run
+        {
+            arguments.keys_from = keys::keep(keys, &mut arguments.only)?;
+        }
+        let result = arguments.restore_archive(&archive, url, selection).await;
         result.map_err(|failure| location::name_in(failure, url))
     }
 
@@ -244,9 +297,14 @@ impl RestoreArgs {
         find(archive, at.unwrap_or_default(), self.window).await
     }
 
-    async fn restore_archive(&self, archive: &Archive, url: &str) -> Result<u8, Failure> {
+    async fn restore_archive(
+        &self,
+        archive: &Archive,
+        url: &str,
+        selection: Selection,
+    ) -> Result<u8, Failure> {
         let put_back = PutBack {
-            selection: keys::selection(&self.only, self.keys_from.as_deref())?,
+            selection,
             arguments: self,
         };
         put_back.check_confirmed()?;
@@ -254,9 +312,12 @@ impl RestoreArgs {
             return self.save(archive, &self.find(archive).await?, path).await;
         }
         let guard = self.guard(url.trim_end_matches('/'), &put_back.selection);
-        let restore = async |entities: &EntityClient, shards| {
+        let restore = async |entities: &EntityClient, node: &NodeStatus| {
+            let shards = node.shards;
             if self.only.is_empty() && !self.dry_run {
-                return self.restore_cluster(entities, archive, url, &guard).await;
+                return self
+                    .restore_cluster(entities, node, archive, url, &guard)
+                    .await;
             }
             let moment = &self.find(archive).await?;
             if self.dry_run {
@@ -267,7 +328,7 @@ impl RestoreArgs {
                 return outcome.check_complete();
             }
             let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
-            if let Stop::Break(status) = guard.check(&lineage, Some(moment.into()))? {
+            if let Verdict::Stop(status) = guard.check(&lineage, Some(moment.into()))? {
                 return Ok(status);
             }
             let is_own = is_own(&lineage, archive, moment, entities).await;
@@ -285,7 +346,7 @@ impl RestoreArgs {
             }
             outcome.check_complete()
         };
-        self.connection.run(restore).await
+        self.connection.run_with_node(restore).await
     }
 
     async fn restore_file(&self) -> Result<u8, Failure> {
@@ -302,20 +363,56 @@ impl RestoreArgs {
             false => std::path::absolute(path).map_err(Failure::error)?,
         };
         let guard = self.guard(&origin.to_string_lossy(), &Selection::All);
-        let restore = async |entities: &EntityClient, _| {
+        let restore = async |entities: &EntityClient, node: &NodeStatus| {
             let mut file = backup::open(path)?;
             let data = lineage::data_of(&mut file);
             let data = data.map_err(|error| backup::restore_failure(&name, error))?;
             let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
-            if let Stop::Break(status) = guard.check(&lineage, Some(data))? {
-                mention_suspension(&lineage);
-                return Ok(status);
+            match guard.check(&lineage, Some(data))? {
+                Verdict::Run => {}
+                Verdict::TakeOver(data) => {
+                    return self.take_over_copy(entities, &lineage, &guard, data).await;
+                }
+                Verdict::Stop(status) => {
+                    mention_suspension(&lineage);
+                    return Ok(status);
+                }
             }
             let plan = self.plan(&lineage, &guard, false);
-            let summary = self.load(entities, file, &name, plan).await?;
+            let foreign = Some(data).filter(|data| !lineage.owns(*data));
+            let loaded = self
+                .load(entities, file, plan, &self.takeover(&guard, None))
+                .await;
+            let summary = loaded.map_err(|error| load_failure(&name, error, node, foreign))?;
             crate::write_out([backup::describe(&summary, "restored", self.json)])
         };
-        self.connection.run(restore).await
+        self.connection.run_with_node(restore).await
+    }
+
+    /// Rule A13: makes a copy this cluster's own data, and keeps all changes since its restore.
+    async fn take_over_copy(
+        &self,
+        entities: &EntityClient,
+        lineage: &Lineage,
+        guard: &Guard,
+        data: Data,
+    ) -> Result<u8, Failure> {
+        // First, because the command changes nothing once it is recorded.
+        if lineage.service == Service::Suspended && !self.suspended {
+            entities.resume().await.map_err(Failure::error)?;
+        }
+        let recorded = lineage::record(entities, lineage, guard.request, data, 0).await;
+        recorded.map_err(Failure::error)?;
+        if self.suspended {
+            mention_suspension(lineage);
+        }
+        crate::write_out([match self.json {
+            true => json!({"taken_over": true, "taken_ms": data.taken_ms}).to_string(),
+            false => format!(
+                "this cluster has taken over its copy of the data of {}, and keeps all changes since",
+                format_time(data.taken_ms)
+            ),
+        }])
     }
 
     /// Returns the cluster's lineage, or the exit status if the restore has been done before.
@@ -327,8 +424,15 @@ impl RestoreArgs {
         data: Option<Data>,
     ) -> Result<ControlFlow<u8, Lineage>, Failure> {
         let lineage = lineage::before_restore(entities).await.map_err(unchanged)?;
-        let Stop::Break(status) = guard.check(&lineage, data)? else {
-            return Ok(ControlFlow::Continue(lineage));
+        let status = match guard.check(&lineage, data)? {
+            Verdict::Run => return Ok(ControlFlow::Continue(lineage)),
+            Verdict::TakeOver(data) => {
+                owner::check_abandoned(archive, entities).await?;
+                let status = self.take_over_copy(entities, &lineage, guard, data).await?;
+                owner::take_over(archive, entities).await?;
+                return Ok(ControlFlow::Break(status));
+            }
+            Verdict::Stop(status) => status,
         };
         mention_suspension(&lineage);
         // The first run may have been interrupted before this last step.
@@ -343,6 +447,7 @@ impl RestoreArgs {
     async fn restore_cluster(
         &self,
         entities: &EntityClient,
+        node: &NodeStatus,
         archive: &Archive,
         url: &str,
         guard: &Guard,
@@ -368,12 +473,20 @@ impl RestoreArgs {
             ControlFlow::Continue(lineage) => lineage,
         };
         let is_own = is_own(&lineage, archive, moment, entities).await;
+        if self.replace && lineage.service != Service::Closed {
+            undo::await_window(archive, entities).await?;
+        }
         let (is_suspended, undo) = match self.replace {
             true => undo::archive_the_present(archive, entities, &self.replacing_undo()).await?,
             false => (false, None),
         };
         let plan = self.plan(&lineage, guard, is_own);
-        let loaded = self.load(entities, file, "the merged backup", plan).await;
+        let foreign = (!is_own).then(|| moment.into());
+        let loaded = self
+            .load(entities, file, plan, &self.takeover(guard, Some(moment)))
+            .await;
+        let loaded =
+            loaded.map_err(|error| load_failure("the merged backup", error, node, foreign));
         if is_suspended && loaded.is_err() {
             errln!("changes stay suspended until a restore succeeds, or `funk state resume`");
         }
@@ -437,11 +550,10 @@ impl RestoreArgs {
         &self,
         entities: &EntityClient,
         file: impl Input,
-        name: &str,
         plan: Plan<'_>,
-    ) -> Result<Summary, Failure> {
-        let restored = lineage::restore(entities, file, plan, show_progress()).await;
-        let (summary, is_copy) = restored.map_err(|error| backup::restore_failure(name, error))?;
+        takeover: &str,
+    ) -> Result<Summary, BackupError> {
+        let (summary, is_copy) = lineage::restore(entities, file, plan, show_progress()).await?;
         if is_copy {
             let reason = match Data::from(&summary).source {
                 Some(_) => "the data is another cluster's",
@@ -449,7 +561,8 @@ impl RestoreArgs {
             };
             errln!(
                 "{reason}, so this copy is suspended: it can be read, but it accepts no change, and runs no timer, message, job or handler of changes. \
-                 To start them all, run `funk state resume`. A restore with --take-over, which replaces a lost cluster, starts them by itself"
+                 To start them all in a copy, run `funk state resume`. \
+                 If this cluster replaces a lost one, run `{takeover}` instead, which also continues that cluster's backups"
             );
         } else if self.suspended {
             errln!("all changes are suspended until `funk state resume`");

@@ -3,15 +3,20 @@
 use std::time::Duration;
 
 use funk_state::EntityClient;
-use funk_state::archive::{Archive, format_time};
+use funk_state::archive::{Archive, ArchiveError, format_time};
+use funk_state::internal::{feed, lineage};
 use serde::Serialize;
+use tokio::time::Instant;
 
-use super::restore::unchanged;
+use super::restore::{POLL_INTERVAL, unchanged};
 use crate::failure::Failure;
 use crate::output::errln;
 
 /// How long a suspended cluster waits for the archive, also if the bucket is down.
 const SUSPENDED_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an archiver may take to begin a window. One that has just started waits for ten seconds (rule A6).
+const WINDOW_TIMEOUT: Duration = Duration::from_secs(15);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The arguments of the restore that undoes another.
 #[derive(Clone, Copy, Serialize)]
@@ -36,6 +41,46 @@ async fn latest(archive: &Archive) -> Option<Undo> {
         time_ms: moment.time_ms(),
         window: moment.window(),
     })
+}
+
+/// Rule A14. After a restore, the archive has none of the cluster's changes until it has a new base.
+pub(super) async fn await_window(
+    archive: &Archive,
+    entities: &EntityClient,
+) -> Result<(), Failure> {
+    let read_head = async || {
+        let head = tokio::time::timeout(HEAD_TIMEOUT, feed::head(entities));
+        head.await.ok()?.ok()
+    };
+    // No archive can follow a cluster without a feed.
+    let Some(head) = read_head().await else {
+        return Ok(());
+    };
+    let is_missing = async || match archive.find(None).await {
+        Ok(moment) => Ok(lineage::timeline_of(&moment) != head.end.timeline),
+        Err(ArchiveError::NoSuchTime(_)) => Ok(true),
+        // Damage must not prevent the restore of an earlier time.
+        Err(ArchiveError::Damaged(_)) => Ok(false),
+        Err(error) => Err(unchanged(error)),
+    };
+    if !is_missing().await? || !archive.belongs_to(entities).await.map_err(unchanged)? {
+        return Ok(());
+    }
+    errln!("waiting until the archive has a base of the cluster's present state");
+    let deadline = Instant::now() + WINDOW_TIMEOUT;
+    while Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !is_missing().await? {
+            return Ok(());
+        }
+    }
+    match read_head().await {
+        Some(head) if head.oldest == head.end => Ok(()),
+        _ => Err(unchanged(
+            "the archive has no base of the cluster's present state, so this restore would erase changes for good. \
+             Check that an archiver runs, and repeat this command when it has reported a base",
+        )),
+    }
 }
 
 /// Runs before the restore, so that the operator also knows the time after an interruption.
@@ -97,6 +142,7 @@ pub(super) async fn before_import(
     entities: &EntityClient,
     recipe: &Recipe,
 ) -> Result<Option<Undo>, Failure> {
+    await_window(archive, entities).await?;
     let has_all = archive.catch_up(entities).await.map_err(unchanged)?;
     let undo = match has_all {
         Some(_) => latest(archive).await,

@@ -78,6 +78,11 @@ pub struct Moment {
 }
 
 impl Moment {
+    /// The timeline of the feed that it is part of.
+    pub(crate) fn timeline(&self) -> u64 {
+        self.manifest.before.end.timeline
+    }
+
     /// In milliseconds since 1970.
     pub fn time_ms(&self) -> u64 {
         self.time_ms

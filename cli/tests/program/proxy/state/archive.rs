@@ -100,14 +100,16 @@ fn a_key_and_then_the_cluster_go_back_to_a_time_of_the_history() {
 #[test]
 fn a_kind_or_a_list_of_keys_is_put_back_after_a_dry_run() {
     let scratch = Scratch::new("archive-kind");
+    let archived = Puppet::alone(&scratch, FLAGS);
+    for key in ["ann", "bob", "same"] {
+        archived.store(key, "good");
+    }
+    drop(start_archiver(&scratch, &archived, 1));
+    drop(archived);
+    // In another cluster, no restore waits for an archiver.
     let proxy = Puppet::alone(&scratch, FLAGS);
     let state = |words: &str| state_of(&scratch, &proxy, words);
-    for key in ["ann", "bob", "same"] {
-        proxy.store(key, "good");
-    }
-    drop(start_archiver(&scratch, &proxy, 1));
-    // This begins a new timeline, so no restore waits for the archiver.
-    state("use-store").succeeds();
+    proxy.store("same", "good");
     for key in ["ann", "bob", "new"] {
         proxy.store(key, "bad");
     }

@@ -1,4 +1,4 @@
-//! A backup, a copy or a repeated restore harms nothing: rules A11 to A13 of `docs/internals/archive.md`.
+//! A backup, a copy or a repeated restore harms nothing: rules A11 to A14 of `docs/internals/archive.md`.
 
 use std::fs;
 use std::process::Command;
@@ -13,6 +13,10 @@ fn follow(scratch: &Scratch, ran: &Ran, words: &str) -> Ran {
     let advice = ran.err.split_once(words).map(|(_, rest)| rest);
     let command = advice.and_then(|advice| advice.split('`').nth(1));
     let command = command.unwrap_or_else(|| panic!("no command follows {words:?}: {ran:?}"));
+    shell(scratch, command)
+}
+
+fn shell(scratch: &Scratch, command: &str) -> Ran {
     let model = scratch.command(&[]);
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("funk() {{ \"$0\" \"$@\"; }}; {command}")]);
@@ -23,6 +27,7 @@ fn follow(scratch: &Scratch, ran: &Ran, words: &str) -> Ran {
             None => shell.env_remove(name),
         };
     }
+    shell.env("TMPDIR", scratch.path());
     Ran::from(shell.output().unwrap())
 }
 
@@ -48,6 +53,8 @@ fn a11_a_backup_replaces_only_its_predecessor() {
     let state = |words: &str| state_of(&scratch, &proxy, words);
     proxy.store("eve", "stray");
     back_up(&proxy, &file).fails(1, &["another cluster"]);
+    let reached = format!("at {}, of the cluster", proxy.node.addr);
+    state(&format!("restore {file}")).fails(1, &["of another cluster", &reached, "--replace"]);
     state(&format!("restore {older} --take-over --replace")).succeeds();
     back_up(&proxy, &file).fails(1, &["another cluster"]);
     assert_eq!(fs::read(&file).unwrap(), good);
@@ -92,13 +99,32 @@ fn a12_a_copy_can_be_read_and_fires_no_timer_until_it_is_resumed() {
         assert_eq!(state("export").json().len(), 2);
         copy.value("ann").is(200, "good");
         follow(&scratch, &restored, "this copy is suspended").succeeds();
-        copy.next("POST /fired");
+        let _fired = copy.next("POST /fired");
+
+        copy.store("ann", "later");
+        follow(&scratch, &restored, "replaces a lost one").succeeds();
+        let repeated = follow(&scratch, &restored, "replaces a lost one");
+        assert!(repeated.succeeds().contains("Nothing has changed"));
+        copy.value("ann").is(200, "later");
+        if source == file {
+            fs::copy(&file, format!("{file}.scheduled")).unwrap();
+            state(&format!("backup {file}.scheduled")).succeeds();
+        } else {
+            drop(start_archiver(&scratch, &copy, 2));
+        }
     }
 
     let heir = Puppet::alone(&scratch, &flags);
     heir.value("ann").is(404, "");
     state_of(&scratch, &heir, &format!("restore {file} --take-over")).succeeds();
-    heir.next("POST /fired");
+    let _fired = heir.next("POST /fired");
+
+    // A takeover of a copy also ends its suspension.
+    let late = Puppet::alone(&scratch, &flags);
+    late.value("ann").is(404, "");
+    state_of(&scratch, &late, &format!("restore {file}")).succeeds();
+    state_of(&scratch, &late, &format!("restore {file} --take-over")).succeeds();
+    late.next("POST /fired");
 }
 
 #[test]
@@ -192,6 +218,37 @@ fn some_entities_are_put_back_once_and_the_printed_command_undoes_that() {
     proxy.value("ann").is(200, "new");
     proxy.value("bob").is(404, "");
     proxy.value("eve").is(200, "new");
+
+    // The second list has a key that is no valid argument.
+    let (url, addr) = (scratch.join("archive"), proxy.node.addr);
+    for keys in ["ann", "ann -x"] {
+        let restored = shell(
+            &scratch,
+            &format!(
+                "printf '%s\\n' {keys} | funk state restore --archive file://{url} --at {then} --only proxy --keys-from - --connect {addr}"
+            ),
+        );
+        proxy.value("ann").is(200, "old");
+        follow(&scratch, &restored, "to undo this");
+        proxy.value("ann").is(200, "new");
+    }
+}
+
+#[test]
+fn a14_a_prompt_undo_can_be_undone() {
+    let scratch = Scratch::new("restores-prompt");
+    let proxy = Puppet::alone(&scratch, FLAGS);
+    let state = |words: &str| state_of(&scratch, &proxy, words);
+    proxy.store("ann", "old");
+    let _archiver = start_archiver(&scratch, &proxy, 1);
+    let then = state("archive URL --list --json").json().remove(0)["until_ms"].take();
+    proxy.store("ann", "new");
+    let restored = state(&format!("restore --archive URL --at {then} --replace"));
+    proxy.store("ann", "between");
+    let undone = follow(&scratch, &restored, "to undo this");
+    proxy.value("ann").is(200, "new");
+    follow(&scratch, &undone, "to undo this").succeeds();
+    proxy.value("ann").is(200, "between");
 }
 
 #[test]
