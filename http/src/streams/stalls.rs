@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::WINDOW_BYTES;
 use super::response::Polled;
-use crate::message::body::{Body, BoxError, boxed};
+use crate::message::body::{Body, BoxError, boxed, empty};
 
 /// The memory for a node's stalled clients. An owner has as much again for the responses that it sends to other nodes.
 const MAX_STALLED_BYTES: usize = 256 << 20;
@@ -137,6 +137,7 @@ impl Progress {
         boxed(Watched {
             body,
             rest: Bytes::new(),
+            next: None,
             progress: self,
         })
     }
@@ -146,7 +147,23 @@ struct Watched {
     body: Body,
     /// What is left of a frame that is sent in pieces.
     rest: Bytes,
+    /// The frame after `rest`. Reading ahead lets a complete body release its shard while its pieces are still being sent.
+    next: Option<Result<Frame<Bytes>, BoxError>>,
     progress: Progress,
+}
+
+impl Watched {
+    /// Polls the next frame, and drops the body at its end.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Polled {
+        if let Some(next) = self.next.take() {
+            return Poll::Ready(Some(next));
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if frame.is_none() || self.body.is_end_stream() {
+            self.body = empty();
+        }
+        Poll::Ready(frame)
+    }
 }
 
 impl http_body::Body for Watched {
@@ -156,7 +173,7 @@ impl http_body::Body for Watched {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         let this = self.get_mut();
         if this.rest.is_empty() {
-            match Pin::new(&mut this.body).poll_frame(cx) {
+            match this.poll_next(cx) {
                 Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                     this.rest = frame.into_data().unwrap_or_default();
                 }
@@ -169,15 +186,20 @@ impl http_body::Body for Watched {
         }
         this.progress.0.send_replace(Some(this.rest.len()));
         let piece = this.rest.split_to(this.rest.len().min(PIECE_BYTES));
+        if !this.rest.is_empty()
+            && let Poll::Ready(next) = this.poll_next(cx)
+        {
+            this.next = next;
+        }
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.rest.is_empty() && self.next.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.rest.is_empty() {
+        match self.rest.is_empty() && self.next.is_none() {
             true => self.body.size_hint(),
             false => SizeHint::default(),
         }
