@@ -41,7 +41,7 @@
 //!
 //! use bytes::Bytes;
 //! use funk::transport::{Transport, memory::MemoryNetwork};
-//! use funk::{Cluster, Request, Service, ServiceError, ServiceRequest};
+//! use funk::{Cluster, Request, Service, ServiceError, ServiceRequest, Storage};
 //!
 //! struct Greeter;
 //!
@@ -65,7 +65,8 @@
 //!             .transport(transport)
 //!             .seeds(seeds.clone())
 //!             .bootstrap_expect(3)
-//!             .service(Greeter); // Nodes in separate processes also need `.storage(Storage::dir(path))`.
+//!             .storage(Storage::memory()) // In production: `Storage::dir(path)`.
+//!             .service(Greeter);
 //!         nodes.push(builder.start().await?);
 //!     }
 //!     for node in &nodes {

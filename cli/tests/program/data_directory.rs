@@ -232,16 +232,15 @@ fn a_node_whose_directory_is_deleted_saves_what_it_has_and_stops() {
     increment(&scratch, &node.addr.to_string());
     fs::remove_dir_all(&dir).unwrap();
     assert_eq!(node.wait().code(), Some(1));
-    node.logs(&[
-        "has written its log and state",
-        "deleted, moved or replaced",
-    ]);
+    node.logs(&["deleted, moved or replaced"]);
+    node.logs(&["has written its log and state"]);
 
     // A directory that has other files left cannot take the copy.
     let mut node = start();
     increment(&scratch, &node.addr.to_string());
     fs::remove_file(format!("{dir}/identity")).unwrap();
     assert_eq!(node.wait().code(), Some(1));
+    node.logs(&["has saved its log and state"]);
     let log = node.log();
     let (_, saved) = log
         .split_once("has saved its log and state in ")

@@ -103,10 +103,11 @@ fn a_test_with_its_own_random_faults_gets_a_timeline() {
     let ended = test.spawn(|| {
         let mut sim = SimCluster::new(&SimulationConfig::new(3), |node, _| {
             let kind = Kind::<u64>::new("k").on(async |_, Note| Err("the bank says no".to_owned()));
-            Entities::builder()
-                .kind(kind)
-                .build()
-                .install(node.shards(2).storage(funk::Storage::dir("data")))
+            Entities::builder().kind(kind).build().install(
+                node.bootstrap_expect(1)
+                    .shards(2)
+                    .storage(funk::Storage::dir("data")),
+            )
         });
         let (node, second) = (sim.start_many(1).remove(0), Duration::from_secs(1));
         assert!(sim.run_until_operational(10 * second).unwrap());

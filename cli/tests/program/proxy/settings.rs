@@ -93,7 +93,7 @@ fn flags_override_variables_which_override_the_file() {
 #[test]
 fn all_invalid_settings_are_listed_with_their_sources_and_without_passwords() {
     let scratch = Scratch::new("proxy-invalid-settings");
-    let url = "postgres://ann:secret@db/shop";
+    let url = "postgres://ann:s3cret@db/shop";
     for command in ["proxy", "config check"] {
         let file = format!("deadline = -1\nshards = 'many'\nstat = '{url}'");
         let invalid = run(&scratch, command, &[("FUNK_UPSTREAM", url)], &file);
@@ -117,7 +117,7 @@ fn all_invalid_settings_are_listed_with_their_sources_and_without_passwords() {
         );
         flag.fails(2, &["--upstream"]);
         for ran in [invalid, malformed, flag] {
-            assert!(!ran.err.contains("secret"), "{ran:?}");
+            assert!(!ran.err.contains("s3cret"), "{ran:?}");
         }
         run(&scratch, command, &[], "key = 'path:1'").fails(2, &["required", "--upstream"]);
         run(
@@ -148,13 +148,13 @@ fn a_proxy_runs_without_flags_beside_the_variables_of_kubernetes() {
     .unwrap();
     let environment = format!(
         "env FUNK_CONFIG={path} FUNK_UPSTREAM=http://{} FUNK_SERVICE_HOST=10.0.0.1 FUNK_SERVICE_PORT_HTTP=80 \
-         FUNK_PORT=tcp://10.0.0.1:80 FUNK_HTTP_PORT_80_TCP_ADDR=10.0.0.1 FUNK_UPSTRAEM=1",
+         FUNK_PORT=tcp://10.0.0.1:80 FUNK_HTTP_PORT_80_TCP_ADDR=10.0.0.1 FUNK_BACKEND=1",
         program.addr
     );
     let mut node = scratch.start(&environment.split(' ').collect::<Vec<_>>(), &["proxy"]);
     let (_, body) = ask(&node.address("serves_http"), "GET /carts/ann");
     assert!(body.starts_with("p1"), "{body}");
-    node.logs(&["is not a setting", "FUNK_UPSTRAEM"]);
+    node.logs(&["is not a setting", "FUNK_BACKEND"]);
     assert_eq!(node.log().matches("is not a setting").count(), 1);
 }
 
@@ -195,11 +195,19 @@ fn the_check_rejects_what_a_start_rejects() {
             REQUIRED.replace(local, upstream),
         );
         for command in ["proxy", "config check"] {
-            run(&scratch, &format!("{command} {flags}"), &[], &file).fails(2, &[reason]);
+            run(
+                &scratch,
+                &format!("{command} --in-memory {flags}"),
+                &[],
+                &file,
+            )
+            .fails(2, &[reason]);
         }
     }
     let log = scratch.join("access.log");
-    let valid = format!("config check --state postgres://app@127.0.0.1:1/shop --access-log {log}");
+    let valid = format!(
+        "config check --in-memory --state postgres://app@127.0.0.1:1/shop --access-log {log}"
+    );
     run(&scratch, &valid, &[], REQUIRED).succeeds();
     assert!(!std::path::Path::new(&log).exists());
 }
