@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::runtime::Environment;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 use tokio::sync::{oneshot, watch};
 
 use super::WINDOW_BYTES;
