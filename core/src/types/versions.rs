@@ -20,7 +20,7 @@ pub const FIRST: u8 = 1;
 pub const OLDEST: u8 = 1;
 /// The newest protocol version that this release speaks. Raised with every change that older releases would not
 /// understand.
-pub const NEWEST: u8 = 8;
+pub const NEWEST: u8 = 9;
 
 /// The protocol version that has brought each feature.
 #[doc(hidden)]
@@ -83,6 +83,8 @@ pub mod since {
     pub const DISTANCES: u8 = 7;
     /// Failed jobs are kept, a start waits for a compensation, and unread signals are handed back (`docs/internals/steps.md`).
     pub const KEPT_JOBS: u8 = 8;
+    /// All that release 0.2.0 sends or stores and 0.1.4 cannot read. `docs/internals/versions.md` lists it.
+    pub const RELEASE_0_2: u8 = 9;
 }
 
 /// The protocol versions that a node speaks: `oldest` to `newest`, both included.

@@ -110,6 +110,12 @@ impl Cluster {
         self.node().status.load().cluster_version
     }
 
+    /// Whether the cluster may use what this release has added to the protocol. Once true on one node, it is true for good,
+    /// though others may learn it later. Always false on a node without a log.
+    pub fn is_upgraded(&self) -> bool {
+        self.cluster_version() >= since::RELEASE_0_2
+    }
+
     /// This node's copy of the cluster's register (rule P8). `None` until all nodes speak protocol version 5.
     pub fn register(&self) -> Option<Register> {
         let status = self.node().status.load();

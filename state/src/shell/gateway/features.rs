@@ -33,6 +33,24 @@ impl Gateway {
         self.log.as_ref().is_some_and(|log| log.awaits_members())
     }
 
+    /// Whether this node may send or store what the last release cannot read.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.node
+            .cluster()
+            .is_ok_and(|cluster| cluster.is_upgraded())
+    }
+
+    /// Fails unless the cluster [is upgraded](Self::is_upgraded). `what` names the feature, in the plural.
+    pub(crate) fn check_upgraded(&self, what: &str) -> Result<(), Error> {
+        if self.node.cluster()?.is_upgraded() {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            format!("{what} are available once all nodes have been upgraded"),
+        ))
+    }
+
     /// Fails unless the store and all nodes have collections, expiry, durable messages and jobs.
     pub(crate) fn check_rows(&self) -> Result<(), Error> {
         self.check_version(
