@@ -74,7 +74,6 @@ async fn describe(client: &Client, addr: std::net::SocketAddr) -> Value {
         Ok(status) => without_passwords(status),
         Err(error) => return json!({ "error": error.to_string() }),
     };
-    // An older node does not support these requests.
     let history = client.history(addr).await.ok();
     let events = client.events(addr, 0).await.ok();
     json!({ "status": status, "history": history, "events": events })

@@ -38,7 +38,7 @@ pub(super) async fn run(arguments: &HistoryArgs) -> Result<Vec<String>, Failure>
         let status = client.status(addr).await?;
         let mut others = status.members;
         others.retain(|member| member.addr != addr && member.state == MemberState::Alive);
-        // Each node knows only the duration of its own part. Older nodes do not report it.
+        // Each node knows only the duration of its own part.
         for theirs in join_all(others.iter().map(|member| client.history(member.addr))).await {
             add_phases(&mut history, &theirs.unwrap_or_default());
         }

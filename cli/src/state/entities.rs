@@ -74,7 +74,7 @@ pub(super) async fn get(
     // Also if none waits, so that importing the line keeps those that arrive.
     entity.messages = match entities.waiting_messages_of(kind, key.clone()).await {
         Ok(found) => Some(found.map_or(0, |found| found.waiting)),
-        // An owner before 0.1.1 has none.
+        // A custom store without rows has no messages.
         Err(error) if error.kind() == ErrorKind::Invalid => None,
         Err(error) => return Err(Failure::error(error)),
     };

@@ -148,7 +148,7 @@ impl Program {
                 .headers_mut()
                 .insert(PLANNED, seconds.parse().expect("it is a number"));
         }
-        if job.as_ref().is_some_and(|job| job.has_workflows) {
+        if job.is_some() {
             let headers = request.headers_mut();
             headers.insert(STEPS, 2.into());
             headers.insert(TRIES, HeaderValue::from_static("true"));

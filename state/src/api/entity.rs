@@ -483,12 +483,11 @@ impl<T: EntityState> Drop for Entity<T> {
             let draft = self.draft.take();
             let version = self.version;
             let indexes = self.execution.shell.kinds.derivations::<T>();
-            let can_skip = indexes.is_some() && self.execution.shell.gateway.has_workflows();
             Box::new(move || match value {
                 None => Ok(draft),
                 Some(value) => {
                     let encoded = catch_unwind(AssertUnwindSafe(|| {
-                        encode(&value, draft, version, indexes.as_deref(), can_skip)
+                        encode(&value, draft, version, indexes.as_deref())
                     }));
                     encoded.unwrap_or_else(|_| panicked())
                 }
@@ -503,7 +502,6 @@ fn encode<T: EntityState>(
     mut draft: Draft,
     version: u32,
     indexes: Option<&Derivations<T>>,
-    can_skip: bool,
 ) -> Result<Draft, Error> {
     let foreign = draft
         .content
@@ -521,7 +519,7 @@ fn encode<T: EntityState>(
     // Without the spare capacity, which the memory budget would not see.
     let data = data.into_boxed_slice().into();
     draft.is_own = is_own;
-    let may_skip = |index: &str, version| can_skip && draft.content.lacks_terms(index, version);
+    let may_skip = |index: &str, version| draft.content.lacks_terms(index, version);
     let derived = indexes
         .map(|indexes| indexes.derive(value, &may_skip))
         .transpose()?;

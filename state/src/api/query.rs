@@ -21,8 +21,8 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::index_status::{IndexStatus, SkippedEntity};
 use crate::types::limits::{MAX_COUNT, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::types::term::{Term, ToTerm};
+use crate::wire::Call;
 use crate::wire::index::{Answer, Find, IndexCall};
-use crate::wire::{Call, is_unknown_call};
 
 const DEFAULT_LIMIT: usize = 100;
 const DEFAULT_WAIT: Duration = Duration::from_secs(3);
@@ -169,10 +169,6 @@ impl EntityClient {
             .send(|| Request::shard(shard, body.clone()), TIMEOUT)
             .await;
         let response = response.map_err(|error| match error.kind() {
-            _ if is_unknown_call(&error) => Error::new(
-                ErrorKind::Unavailable,
-                "listings and indexes are available once all nodes have been upgraded",
-            ),
             // All these calls can be repeated.
             ErrorKind::Ambiguous => Error::new(
                 ErrorKind::Unavailable,

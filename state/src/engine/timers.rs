@@ -141,12 +141,11 @@ impl Shard {
     }
 
     /// Sets a timer again whose handler has failed after `duration`. Takes the entity's lock, and returns the number of failures, or
-    /// `None` if a request has set or cancelled the timer meanwhile. `has_firings`: all nodes can read that section.
+    /// `None` if a request has set or cancelled the timer meanwhile.
     pub(crate) fn postpone(
         &mut self,
         lock: &Hold,
         due: &Due,
-        has_firings: bool,
         duration: Duration,
         random: u64,
         now: Now,
@@ -159,10 +158,7 @@ impl Shard {
         timer.due_ms = later(now.wall_ms, backoff(timer.failures, duration, random));
         timer.failures = timer.failures.saturating_add(1);
         let (failures, content) = (timer.failures, &mut slot.record.content);
-        if has_firings
-            && due.repetition.is_none()
-            && !content.head().firings.contains_key(&due.name)
-        {
+        if due.repetition.is_none() && !content.head().firings.contains_key(&due.name) {
             content.set_firing(&due.name, Some(due.firing()));
         }
         let changes = slot.changes(&lock.key);

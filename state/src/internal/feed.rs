@@ -5,20 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::ShardId;
 use futures_util::FutureExt;
-use serde::de::DeserializeOwned;
 
 use crate::api::client::EntityClient;
 use crate::api::entities::EntitiesBuilder;
 use crate::api::feed::Handler;
 pub use crate::format::feed::Record;
-use crate::operator::export::decode;
 use crate::types::feed::FeedError;
 pub use crate::types::feed::position::Point;
 use crate::types::feed::position::Position;
 use crate::types::limits::MAX_READERS;
 use crate::wire::feed::{FeedCall, Identity};
 pub use crate::wire::feed::{Head, Records, Rows};
-use crate::wire::{Call, is_unknown_call};
 
 /// The last place between records that a position has passed.
 pub fn point_of(position: &Position) -> Point {
@@ -69,19 +66,8 @@ pub async fn save(client: &EntityClient, reader: &str, at: Point) -> Result<(), 
         .await
 }
 
-/// Sends a call of 0.1.4. Returns `None` if the owner of shard 0 runs an earlier release.
-async fn call_if_known<T: DeserializeOwned>(
-    client: &EntityClient,
-    call: FeedCall,
-) -> Result<Option<T>, FeedError> {
-    match client.send_repeatable(ShardId(0), Call::Feed(call)).await {
-        Err(error) if is_unknown_call(&error) => Ok(None),
-        response => decode::<Result<T, FeedError>>(&response?)?.map(Some),
-    }
-}
-
-pub(crate) async fn identity(client: &EntityClient) -> Result<Option<Identity>, FeedError> {
-    call_if_known(client, FeedCall::Identity).await
+pub(crate) async fn identity(client: &EntityClient) -> Result<Identity, FeedError> {
+    client.call_feed(FeedCall::Identity).await
 }
 
 /// Raises the condition `archive-gap`.
@@ -91,7 +77,7 @@ pub(crate) async fn report_clock_step(
     to_ms: u64,
 ) -> Result<(), FeedError> {
     let call = FeedCall::ClockStep { from_ms, to_ms };
-    call_if_known::<()>(client, call).await.map(drop)
+    client.call_feed(call).await
 }
 
 /// Runs the handlers that `discover` returns, which is called again every few seconds. `None`: the program has not responded.

@@ -17,9 +17,8 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::mutants::{Mutant, mutated};
 use crate::store::log::members::Stage;
-use crate::types::error::{Error, ErrorKind};
-use crate::wire::feed::NO_FEED;
-use crate::wire::{Operation, is_unknown_call};
+use crate::types::error::{Code, Error, ErrorKind};
+use crate::wire::Operation;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SHARDS_IN_FLIGHT: usize = 8;
@@ -92,13 +91,7 @@ impl EntityClient {
         options: Options,
         mut progress: impl FnMut(&str),
     ) -> Result<Report, Error> {
-        let listed = self
-            .step::<(Vec<NodeId>, u32)>(Operation::ListReplicas)
-            .await;
-        let (nodes, shards) = listed.map_err(|error| match is_unknown_call(&error) {
-            true => Error::invalid("a compaction needs 0.1.3 on all nodes; finish the upgrade"),
-            false => error,
-        })?;
+        let (nodes, shards): (Vec<NodeId>, u32) = self.step(Operation::ListReplicas).await?;
         let all_shards = || stream::iter(0..shards).map(ShardId);
         progress("waiting until deleted collections are removed, which a suspension prevents");
         let sweeps = all_shards().map(|shard| self.await_sweeps(shard));
@@ -151,11 +144,7 @@ impl EntityClient {
     ///
     /// If the node is still a member of the raft group, or the log store is unavailable.
     pub async fn forget_node(&self, node: &NodeId) -> Result<bool, Error> {
-        let forgotten = self.step(Operation::ForgetReplica(node.clone())).await;
-        forgotten.map_err(|error| match is_unknown_call(&error) {
-            true => Error::invalid("this needs 0.1.4 on all nodes; finish the upgrade"),
-            false => error,
-        })
+        self.step(Operation::ForgetReplica(node.clone())).await
     }
 
     async fn retained_changes(&self, trims: bool) -> Result<Option<Retained>, Error> {
@@ -168,7 +157,7 @@ impl EntityClient {
             Ok(retained) => Ok(retained.filter(|_| !mutated(Mutant::ErasureIgnoresFeed))),
             Err(FeedError::Off) => Ok(None),
             // The cluster has moved from the log to a custom store.
-            Err(FeedError::Cluster(error)) if error.to_string().contains(NO_FEED) => Ok(None),
+            Err(FeedError::Cluster(error)) if error.has_code(Code::NoFeed) => Ok(None),
             Err(FeedError::Cluster(error)) => Err(error),
             Err(error) => Err(Error::new(ErrorKind::Unavailable, error.to_string())),
         }

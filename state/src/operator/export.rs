@@ -22,7 +22,8 @@ use crate::operator::parts::{Address, ExportedPart};
 use crate::operator::repeats::ExportedRepeat;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::{CollectionId, JobId};
-use crate::wire::{Call, FailingTimers, Import, Inspect, Page, WITH_HEADS, WITH_SECTIONS, encode};
+use crate::wire::version_8::WITH_SECTIONS;
+use crate::wire::{Call, FailingTimers, Import, Inspect, Page, encode};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -343,15 +344,6 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
         .map_err(|_| Error::new(ErrorKind::Unreadable, "the owner's response cannot be read"))
 }
 
-/// The heads are `None` if the owner runs an earlier release.
-fn decode_with_heads<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<Heads>), Error> {
-    decode(bytes)
-        .map(|(response, heads)| (response, Some(heads)))
-        .or_else(|_| Ok((decode(bytes)?, None)))
-}
-
-type Heads = Vec<Option<Head>>;
-
 /// These work on entities of any type, without their handlers. Each may be cancelled and repeated.
 ///
 /// A [`Client`](funk::Client) needs an operator's certificate for them. Without one they fail with [`ErrorKind::Invalid`].
@@ -390,36 +382,33 @@ impl EntityClient {
     }
 
     pub(crate) async fn content(&self, kind: &str, key: &Bytes) -> Result<Content, Error> {
-        let request =
-            |known| Request::key(key.clone(), encode(&(Call::Get(kind.to_owned()), known)));
-        let (content, heads) = self.read_with_heads(request).await?;
+        let address = |body| Request::key(key.clone(), body);
+        let (content, mut heads) = self
+            .read_with_heads(address, Call::Get(kind.to_owned()))
+            .await?;
         Ok(Content {
-            head: heads.and_then(|mut heads| heads.pop()?).map(Into::into),
+            head: heads.pop().flatten().map(Into::into),
             ..content
         })
     }
 
-    /// Asks for heads with their sections. An owner of an earlier release then fails or sends no heads, and is asked in its own way.
-    pub(super) async fn read_with_heads<T: DeserializeOwned>(
+    /// Sends a `Get` or a `Page`, and returns the response with the head of each entity.
+    async fn read_with_heads<T: DeserializeOwned>(
         &self,
-        request: impl Fn(u8) -> Request + Sync,
-    ) -> Result<(T, Option<Heads>), Error> {
-        match self.read_from_owner(|| request(WITH_SECTIONS)).await {
-            Ok(bytes) => {
-                if let Ok((response, heads)) = decode::<(T, Vec<Option<Bytes>>)>(&bytes) {
-                    let heads = heads
-                        .iter()
-                        .map(|head| head.as_deref().map(Head::decode).transpose());
-                    let heads = heads.collect::<Result<_, _>>();
-                    let heads =
-                        heads.map_err(|reason| Error::new(ErrorKind::Unreadable, reason))?;
-                    return Ok((response, Some(heads)));
-                }
-            }
-            Err(error) if error.kind() != ErrorKind::Invalid => return Err(error),
-            Err(_) => {}
-        }
-        decode_with_heads(&self.read_from_owner(|| request(WITH_HEADS)).await?)
+        address: impl Fn(Bytes) -> Request + Sync,
+        call: Call<'_>,
+    ) -> Result<(T, Vec<Option<Head>>), Error> {
+        let body = encode(&(call, WITH_SECTIONS));
+        let bytes = self.read_from_owner(|| address(body.clone())).await?;
+        let (response, heads): (T, Vec<Option<Bytes>>) = decode(&bytes)?;
+        let heads = heads
+            .iter()
+            .map(|head| head.as_deref().map(Head::decode).transpose());
+        let heads = heads.collect::<Result<_, _>>();
+        Ok((
+            response,
+            heads.map_err(|reason| Error::new(ErrorKind::Unreadable, reason))?,
+        ))
     }
 
     /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
@@ -450,13 +439,15 @@ impl EntityClient {
     ) -> Result<(), Error> {
         let (kind, key) = entity.as_entity().unwrap_or_default();
         let call = match import {
-            // Every release has this call.
+            // Only this call needs neither a store with rows, nor the kind for a deletion.
             Import::Entity(content, head) if head == Head::default() => {
                 Call::Put(kind.to_owned(), content)
             }
-            Import::Entity(content, head) if head.has_sections() => Call::Inspect(
-                Inspect::ImportEntity(kind.to_owned(), content, head.encode().into()),
-            ),
+            Import::Entity(content, head) => Call::Inspect(Inspect::ImportEntity(
+                kind.to_owned(),
+                content,
+                head.encode().into(),
+            )),
             import => Call::Inspect(Inspect::Import(kind.to_owned(), import)),
         };
         self.send(|| Request::key(key.clone(), call.encode()), TIMEOUT)
@@ -516,12 +507,11 @@ impl EntityClient {
             let Some(after) = after else {
                 return Ok::<_, Error>(None);
             };
-            let request =
-                |known| Request::shard(shard, encode(&(Call::Page(after.clone()), known)));
-            let (page, heads): (Page, _) = self.read_with_heads(request).await?;
-            let messages = (has_parts && heads.is_some() && page.next.is_none())
+            let address = |body| Request::shard(shard, body);
+            let (page, heads): (Page, _) = self.read_with_heads(address, Call::Page(after)).await?;
+            let messages = (has_parts && page.next.is_none())
                 .then(|| self.messages(Address::Shard(shard), None).boxed());
-            let (mut heads, mut lines) = (heads.into_iter().flatten(), Vec::new());
+            let (mut heads, mut lines) = (heads.into_iter(), Vec::new());
             for (record, content) in page.entities {
                 let head = heads.next().flatten().map(Into::into);
                 let content = content.map(|content| Content { head, ..content });

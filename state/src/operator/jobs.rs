@@ -15,7 +15,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
-use crate::wire::{Inspect, JobReport, await_upgrade};
+use crate::wire::{Inspect, JobReport};
 
 /// A job that has not ended. As JSON it is a line of `funk state jobs --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -78,7 +78,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable, or the owner runs a release before 0.1.2.
+    /// If the store is unavailable.
     pub async fn jobs(&self, shard: ShardId) -> Result<Vec<JobStatus>, Error> {
         let prefixes = [KeyType::Job, KeyType::Waiting].map(|key_type| vec![key_type as u8].into());
         self.list_jobs(Address::Shard(shard), prefixes).await
@@ -107,7 +107,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable, or the owner runs a release before 0.1.2.
+    /// If the store is unavailable.
     pub async fn jobs_of(
         &self,
         kind: &str,
@@ -126,7 +126,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.2.
+    /// If the store is unavailable or suspended.
     pub async fn retry_job(
         &self,
         kind: &str,
@@ -141,7 +141,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.2.
+    /// If the store is unavailable or suspended.
     pub async fn cancel_job(
         &self,
         kind: &str,
@@ -156,7 +156,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.3.
+    /// If the store is unavailable or suspended.
     pub async fn abort_job(
         &self,
         kind: &str,
@@ -172,7 +172,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If a limit is exceeded, the store is unavailable, or the owner runs a release before 0.1.3.
+    /// If a limit is exceeded, or the store is unavailable.
     pub async fn set_repeating_timer(
         &self,
         kind: &str,
@@ -181,9 +181,7 @@ impl EntityClient {
         repeat: Repeat,
     ) -> Result<(), Error> {
         let call = Inspect::RepeatTimer(kind.to_owned(), name.to_owned(), repeat.0);
-        self.inspect(&Address::Key(key.into()), call)
-            .await
-            .map_err(await_upgrade)
+        self.inspect(&Address::Key(key.into()), call).await
     }
 
     async fn list_jobs<const N: usize>(
@@ -209,11 +207,8 @@ impl EntityClient {
         range: Range<Bytes>,
     ) -> Result<(Vec<JobStatus>, Range<Bytes>), Error> {
         let response = self.call_inspector(address, Inspect::Jobs(range)).await?;
-        let ((mut reports, rest), tickets): ((Vec<JobReport>, _), _) =
-            postcard::take_from_bytes(&response)
-                .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
-        // An owner of an earlier release sends none.
-        let tickets: Vec<_> = postcard::from_bytes(tickets).unwrap_or_default();
+        let (mut reports, rest, tickets): (Vec<JobReport>, _, Vec<_>) =
+            super::export::decode(&response)?;
         for (report, own) in reports.iter_mut().zip(tickets) {
             report.tickets = own;
         }

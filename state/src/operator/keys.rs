@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use funk::{Request, ShardId};
+use funk::ShardId;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 
 use super::export::Exported;
 use super::parts::Address;
 use crate::api::client::EntityClient;
 use crate::format::record::Content;
-use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Call, Inspect, Page, encode, is_unknown_call};
+use crate::types::error::Error;
+use crate::wire::{Inspect, Page};
 
 const SHARDS_IN_FLIGHT: usize = 32;
 
@@ -28,15 +28,8 @@ impl EntityClient {
             let Some(after) = after else {
                 return Ok::<_, Error>(None);
             };
-            let call = Inspect::Keys(kind.map(str::to_owned), after.clone());
-            let page: Page = match self.inspect(&Address::Shard(shard), call).await {
-                Err(error) if is_unknown_call(&error) => {
-                    let request =
-                        |known| Request::shard(shard, encode(&(Call::Page(after.clone()), known)));
-                    self.read_with_heads(request).await?.0
-                }
-                page => page?,
-            };
+            let call = Inspect::Keys(kind.map(str::to_owned), after);
+            let page: Page = self.inspect(&Address::Shard(shard), call).await?;
             let lines = page
                 .entities
                 .into_iter()
@@ -60,7 +53,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if none has it. Others if the store is unavailable.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if none has it. Others if the store is unavailable.
     pub async fn check_kind(&self, kind: &str, shards: u32) -> Result<(), Error> {
         let mut known = BTreeSet::new();
         // The first shard nearly always decides.
@@ -96,17 +89,8 @@ impl EntityClient {
 
     /// The kinds of a shard's owner, and `wanted` if an entity of the shard has it.
     async fn kinds_at(&self, shard: ShardId, wanted: &str) -> Result<BTreeSet<String>, Error> {
-        let mut kinds = match self.inspect(&Address::Shard(shard), Inspect::Kinds).await {
-            // An earlier release rejects a read of a kind that it lacks.
-            Err(error) if is_unknown_call(&error) => {
-                match self.get(wanted, shard.to_string()).await {
-                    Ok(_) => BTreeSet::from([wanted.to_owned()]),
-                    Err(error) if error.kind() == ErrorKind::Invalid => BTreeSet::new(),
-                    Err(error) => return Err(error),
-                }
-            }
-            kinds => kinds?,
-        };
+        let mut kinds: BTreeSet<String> =
+            self.inspect(&Address::Shard(shard), Inspect::Kinds).await?;
         if !kinds.contains(wanted) {
             let first = self
                 .list_keys(shard, Some(wanted))

@@ -9,8 +9,8 @@ use crate::format::index::SHARD;
 use crate::format::tickets::{Ticket, TicketState};
 use crate::types::error::Error;
 use crate::types::step_limit::LimitNumbers;
+use crate::wire::Call;
 use crate::wire::limits::{LimitCall, LimitReport};
-use crate::wire::{Call, await_upgrade};
 
 /// The state of a [`Limit`](crate::Limit). As JSON it is a line of `funk state limits --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -70,10 +70,10 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable, or a node runs a release before 0.1.4.
+    /// If the store is unavailable.
     pub async fn step_limits(&self) -> Result<Vec<LimitStatus>, Error> {
         let response = self.read_from_owner(request(LimitCall::Status)).await;
-        let reports: Vec<LimitReport> = postcard::from_bytes(&response.map_err(await_upgrade)?)
+        let reports: Vec<LimitReport> = postcard::from_bytes(&response?)
             .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
         let status = |report: LimitReport| LimitStatus {
             name: report.name,
@@ -92,7 +92,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the name or a number is invalid, the store is unavailable or suspended, or a node runs a release before 0.1.4.
+    /// If the name or a number is invalid, or the store is unavailable or suspended.
     pub async fn override_limit(&self, name: &str, numbers: LimitNumbers) -> Result<(), Error> {
         self.change_limit(name, Some(numbers)).await
     }
@@ -109,6 +109,6 @@ impl EntityClient {
     async fn change_limit(&self, name: &str, numbers: Option<LimitNumbers>) -> Result<(), Error> {
         let call = LimitCall::Override(name.to_owned(), numbers);
         let response = self.send(request(call), TIMEOUT).await;
-        response.map(drop).map_err(await_upgrade)
+        response.map(drop)
     }
 }

@@ -13,7 +13,8 @@ use crate::api::client::EntityClient;
 use crate::mutants::{Mutant, mutated};
 use crate::operator::export::decode;
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Call, Mark, Operation, is_unknown_call};
+use crate::wire::errors::WITH_CODES;
+use crate::wire::{Call, Mark, Operation, encode};
 
 /// The link must carry the largest record in this time.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,8 +27,8 @@ const PAUSE_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Operations on all entities, as `funk state` offers them. `docs/operating/backups.md` describes them.
 ///
-/// Each may be cancelled and repeated. They fail with [`ErrorKind::Invalid`] without an operator's certificate, while some nodes run an older
-/// release, and (except for [`use_store`](Self::use_store)) on a custom store. After any other error, repeat them.
+/// Each may be cancelled and repeated. They fail with [`ErrorKind::Invalid`] without an operator's certificate,
+/// and (except for [`use_store`](Self::use_store)) on a custom store. After any other error, repeat them.
 impl EntityClient {
     /// Suspends all changes, timers included, until [`resume`](Self::resume) or a restore. Once it has returned, the store does not change.
     ///
@@ -57,18 +58,13 @@ impl EntityClient {
         self.paused(false, work).await
     }
 
-    /// Waits for other pauses to end, for longer than that of a dead import lasts. `None` if the node's release cannot do that.
-    async fn pause_alone(&self, id: u64) -> Result<Option<Mark>, Error> {
-        let mut result = self.step(Operation::PauseAlone { id }).await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.kind() == ErrorKind::Overloaded)
-        {
-            result = self.step(Operation::PauseAlone { id }).await;
-        }
-        match result {
-            Err(error) if is_unknown_call(&error) => Ok(None),
-            result => result.map(Some),
+    /// Waits for other pauses to end, for longer than that of a dead import lasts.
+    async fn pause_alone(&self, id: u64) -> Result<Mark, Error> {
+        match self.step(Operation::PauseAlone { id }).await {
+            Err(error) if error.kind() == ErrorKind::Overloaded => {
+                self.step(Operation::PauseAlone { id }).await
+            }
+            result => result,
         }
     }
 
@@ -81,11 +77,7 @@ impl EntityClient {
         let (id, mut renewals) = (environment.next_seed(), 0);
         let mark = match is_alone {
             true => self.pause_alone(id).await?,
-            false => None,
-        };
-        let mark = match mark {
-            Some(mark) => mark,
-            None => self.step(Operation::PauseTimers { id, renewals }).await?,
+            false => self.step(Operation::PauseTimers { id, renewals }).await?,
         };
         let output = {
             let renew = pin!(async {
@@ -166,7 +158,8 @@ impl EntityClient {
         shard: ShardId,
         call: Call<'_>,
     ) -> Result<Bytes, Error> {
-        let (body, environment, mut failing_since) = (call.encode(), Environment::current(), None);
+        let body = encode(&(call, WITH_CODES));
+        let (environment, mut failing_since) = (Environment::current(), None);
         loop {
             let error = match self
                 .attempt(

@@ -13,7 +13,7 @@ use crate::api::client::EntityClient;
 use crate::format::record::{Content, RecordKey};
 use crate::format::rejected::{MAP, Rejection, id_of, type_of};
 use crate::types::error::Error;
-use crate::wire::{Inspect, await_upgrade};
+use crate::wire::Inspect;
 
 /// A message that its handler has refused for good. As JSON it is a line of `funk state messages --rejected --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -110,9 +110,7 @@ impl EntityClient {
         id: u64,
     ) -> Result<bool, Error> {
         let call = Inspect::ResendRejected(kind.to_owned(), id);
-        self.inspect(&Address::Key(key.into()), call)
-            .await
-            .map_err(await_upgrade)
+        self.inspect(&Address::Key(key.into()), call).await
     }
 
     /// Deletes a rejected message. Returns whether it was there.
@@ -127,8 +125,6 @@ impl EntityClient {
         id: u64,
     ) -> Result<bool, Error> {
         let call = Inspect::DiscardRejected(kind.to_owned(), id);
-        self.inspect(&Address::Key(key.into()), call)
-            .await
-            .map_err(await_upgrade)
+        self.inspect(&Address::Key(key.into()), call).await
     }
 }

@@ -16,7 +16,7 @@ use crate::format::record::redact;
 use crate::types::activity::Activity;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_TOP_KEYS;
-use crate::wire::{Call, NodeTop, SERVICE, await_upgrade};
+use crate::wire::{Call, NodeTop, SERVICE};
 
 /// A node that takes longer is reported as missing.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,7 +104,7 @@ impl EntityClient {
     async fn top_of(&self, node: &NodeId, shard: ShardId) -> Result<NodeTop, Error> {
         let request = Request::shard(shard, Call::Top.encode()).service(SERVICE);
         let response = self.attempt(request.idempotent().deadline(TIMEOUT)).await;
-        let report: NodeTop = postcard::from_bytes(&response.map_err(await_upgrade)?)
+        let report: NodeTop = postcard::from_bytes(&response?)
             .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
         // The new owner's figures must not count twice.
         match report.node == *node {

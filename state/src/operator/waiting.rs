@@ -84,7 +84,7 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// If the store is unavailable or suspended, or the owner runs a release before 0.1.2. Some messages may be deleted by then.
+    /// If the store is unavailable or suspended. Some messages may be deleted by then.
     pub async fn discard_messages(&self, kind: &str, key: impl Into<Bytes>) -> Result<u64, Error> {
         let (address, mut total) = (Address::Key(key.into()), 0);
         loop {

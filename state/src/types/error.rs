@@ -12,7 +12,7 @@ pub struct Error {
     pub(crate) context: Context,
 }
 
-/// What is known about an error beyond its kind. It is not sent between nodes.
+/// What is known about an error beyond its kind. Only a code is sent between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Context {
     #[default]
@@ -25,12 +25,32 @@ pub(crate) enum Context {
     Discarded,
     /// What is invalid comes from the program's client, and is no bug of the program.
     BadRequest,
-    /// The owner's release does not have the call.
-    UnknownCall,
-    /// The snapshot of a backup is gone, and a new backup may succeed.
-    SnapshotLost,
+    /// A caller on another node may have to recognise it.
+    Coded(Code),
     /// The handler has refused its durable message for good, behind the proxy with this status.
     Rejected(Option<u16>),
+}
+
+/// The errors of kind `Invalid` that a caller handles in a way of its own. The numbers are sent between nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Code {
+    /// The owner's release does not have the call.
+    UnknownCall = 1,
+    /// The snapshot of a backup is gone, and a new backup may succeed.
+    SnapshotLost = 2,
+    /// The store is a custom one.
+    NoFeed = 3,
+    /// A restore would replace the cluster's state, and was not told to.
+    NotEmpty = 4,
+}
+
+impl Code {
+    pub(crate) const ALL: [Self; 4] = [
+        Self::UnknownCall,
+        Self::SnapshotLost,
+        Self::NoFeed,
+        Self::NotEmpty,
+    ];
 }
 
 /// The kinds of [`Error`]. Only after `Ambiguous` and `ReplyLost` may the request have changed its entity.
@@ -79,6 +99,25 @@ impl Error {
             kind,
             message,
             context: Context::None,
+        }
+    }
+
+    pub(crate) fn coded(code: Code) -> Self {
+        let message = match code {
+            Code::UnknownCall => {
+                "the owner cannot read the call; do all nodes run the same release?"
+            }
+            Code::SnapshotLost => {
+                "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again"
+            }
+            Code::NoFeed => "a custom store has no feed; use the log or PostgreSQL",
+            Code::NotEmpty => {
+                "the cluster has state, which the restore would replace; back it up, and confirm with --replace"
+            }
+        };
+        Self {
+            context: Context::Coded(code),
+            ..Self::invalid(message)
         }
     }
 
@@ -150,6 +189,10 @@ impl Error {
                 format!("an attempt may have been committed; then: {self}"),
             ),
         }
+    }
+
+    pub(crate) fn has_code(&self, code: Code) -> bool {
+        self.context == Context::Coded(code)
     }
 
     /// Rewrites the message.

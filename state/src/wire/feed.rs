@@ -1,4 +1,4 @@
-//! The calls of the feed's readers. Since protocol version 7.
+//! The calls of the feed's readers.
 
 use std::time::Duration;
 
@@ -11,9 +11,6 @@ use crate::format::feed::Record;
 use crate::store::batch::Change;
 use crate::types::feed::position::Point;
 use crate::types::feed::{Filter, Start};
-
-/// The error of all calls with a custom store. Callers know it by this text, which earlier releases send too.
-pub(crate) const NO_FEED: &str = "a custom store has no feed; use the log or PostgreSQL";
 
 /// Each response is a `Result` with a [`FeedError`](crate::feed::FeedError). Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
@@ -46,7 +43,7 @@ pub(crate) enum FeedCall {
     Status,
     /// Deletes some of the records up to this point that all stored readers have passed, and responds with whether there were any.
     Trim(Point),
-    /// Responds with the [`Identity`]. Since 0.1.4, like the following.
+    /// Responds with the [`Identity`].
     Identity,
     /// Reports that the cluster's clock has stepped, so that an archive has a gap.
     ClockStep { from_ms: u64, to_ms: u64 },

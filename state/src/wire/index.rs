@@ -26,7 +26,7 @@ pub(crate) enum IndexCall {
     },
     /// Has the program derive the terms of the entity with this key, which has a mark.
     Derive(IndexId, Bytes),
-    /// Responds with the version that the node's program has, if that is known. Since protocol version 7, like the following.
+    /// Responds with the version that the node's program has, if that is known.
     ProgramVersion(IndexId),
     /// To the catalog's shard.
     Revert { id: IndexId, newer: u32, older: u32 },

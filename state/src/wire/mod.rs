@@ -4,16 +4,18 @@
 mod access_tests;
 pub(crate) mod call_ids;
 pub(crate) mod causes;
+pub(crate) mod errors;
 pub(crate) mod feed;
 pub(crate) mod index;
 pub(crate) mod limits;
 pub(crate) mod lineage;
 pub(crate) mod message;
 pub(crate) mod repair;
+pub(crate) mod version_8;
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use funk::ShardId;
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, Serializer};
@@ -26,33 +28,15 @@ use crate::format::repeat::Rule;
 use crate::format::steps::Wait;
 use crate::format::tickets::Ticket;
 use crate::store::batch::{BackupSize, Change};
-use crate::types::error::{Context, Error, ErrorKind};
+use crate::types::error::Error;
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
 use crate::types::position::Position;
+pub(crate) use errors::{await_upgrade, decode_response, is_unknown_call};
 
 /// The name of the service.
 pub(crate) const SERVICE: &str = "funk.entities";
 /// The name of the message in which a client sends a [`Follow`], since any other call needs an operator's certificate.
 pub(crate) const FOLLOW_MESSAGE: &str = "funk.follow";
-
-/// The text of the error for a call that the owner's release does not have.
-pub(crate) const UNKNOWN_CALL: &str =
-    "the owner cannot read the call; do all nodes run the same release?";
-
-pub(crate) fn is_unknown_call(error: &Error) -> bool {
-    error.context == Context::UnknownCall
-}
-
-/// Makes the error of a call that the owner does not know retryable.
-pub(crate) fn await_upgrade(error: Error) -> Error {
-    match is_unknown_call(&error) {
-        true => Error::new(
-            ErrorKind::Unavailable,
-            "this is available once all nodes have been upgraded",
-        ),
-        false => error,
-    }
-}
 
 /// By what a repeat of a request is recognised.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -121,19 +105,18 @@ pub(crate) enum Call<'a> {
     Wake(Wake),
     Follow(Follow),
     Inspect(Inspect),
-    /// Since protocol version 6.
     Index(index::IndexCall),
-    /// Responds with a [`JobOutcome`](crate::JobOutcome), after a short wait if the job runs. Since protocol version 7.
+    /// Responds with a [`JobOutcome`](crate::JobOutcome), after a short wait if the job runs.
     JobOutcome {
         kind: String,
         job: String,
         wait: std::time::Duration,
     },
-    /// Addressed to any shard of a node. Responds with its [`NodeTop`]. Since protocol version 7.
+    /// Addressed to any shard of a node. Responds with its [`NodeTop`].
     Top,
-    /// Addressed to a shard. Since protocol version 7.
+    /// Addressed to a shard.
     Feed(feed::FeedCall),
-    /// Addressed to a shard. Since protocol version 8.
+    /// Addressed to a shard.
     Limits(limits::LimitCall),
 }
 
@@ -169,7 +152,7 @@ pub(crate) enum Operation {
         id: u64,
     },
     UseStore,
-    /// Responds with an id and the [`Origin`]. A [`lineage::Source`] follows, where earlier releases ignore it.
+    /// Responds with an id and the [`Origin`]. A [`lineage::Source`] follows, except from an owner of 0.1.4.
     BeginBackup,
     /// Responds with rows.
     ReadBackup {
@@ -177,7 +160,7 @@ pub(crate) enum Operation {
         after: Option<(funk::ShardId, Bytes)>,
         bytes: usize,
     },
-    /// After the mark, where earlier releases ignore it, the response says whether the backup has all that the cluster has.
+    /// After the mark, the response says whether the backup has all that the cluster has. `rows` and `bytes` are always 0.
     BeginRestore {
         origin: Origin,
         rows: u64,
@@ -199,13 +182,13 @@ pub(crate) enum Operation {
     },
     /// Like `Clear`, for a log whose whole content was restored into another store.
     FreeLog(Origin),
-    /// Begins a pause like `PauseTimers`, unless there is another. Since 0.1.2.
+    /// Begins a pause like `PauseTimers`, unless there is another.
     PauseAlone {
         id: u64,
     },
-    /// Fails unless all nodes have protocol version 6. Since 0.1.2.
+    /// Only operators of 0.1.4 send it. Responds with nothing.
     RequireSections,
-    /// Fails unless the backup fits on all nodes, and responds with nothing. Since 0.1.3, like the following.
+    /// Fails unless the backup fits on all nodes, and responds with nothing.
     CheckRoom(BackupSize),
     /// Responds with the nodes that have a copy of the log store, and the number of shards.
     ListReplicas,
@@ -214,9 +197,9 @@ pub(crate) enum Operation {
         node: funk::NodeId,
         id: u64,
     },
-    /// Like `FinishRestore`, into a suspension. Without a generation it responds with nothing, which shows that the owner has this step.
+    /// Like `FinishRestore`, into a suspension. Operators of 0.1.4 first send it without a generation, which changes nothing.
     FinishSuspended(Option<u64>),
-    /// Takes a former member off the list of `ListReplicas`, and responds with whether it was there. Since 0.1.4.
+    /// Takes a former member off the list of `ListReplicas`, and responds with whether it was there.
     ForgetReplica(funk::NodeId),
     /// Responds with the [`lineage::Lineage`]. With `prepares` it creates the tables of a new database. Since 0.2.0, like the following.
     Lineage {
@@ -247,11 +230,6 @@ pub(crate) enum Begin {
     After(Option<u64>),
 }
 
-pub(crate) const BACKUP_TOO_NEW: &str = "the backup has indexes, steps or repeating timers, which need 0.1.2; upgrade all nodes, and run the restore again";
-
-/// The error of a `ReadBackup` after which a new backup may succeed. Callers know it by this text, which earlier releases send too.
-pub(crate) const SNAPSHOT_LOST: &str = "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again";
-
 /// A change of a store's control record.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Mark {
@@ -271,11 +249,6 @@ pub(crate) struct Origin {
     pub(crate) suspension: Option<u64>,
 }
 
-/// After a `Get` or a `Page`, where earlier releases ignore it: the caller knows heads. They then follow the response, one for each entity.
-pub(crate) const WITH_HEADS: u8 = 1;
-/// In its place: the caller also knows sections. Each head then follows as the bytes of [`Head::encode`]. To 0.1.1 this means neither.
-pub(crate) const WITH_SECTIONS: u8 = 2;
-
 /// What operators do with rows and messages. The strings are kinds. Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
 #[allow(
@@ -288,19 +261,18 @@ pub(crate) enum Inspect {
     Retry(String),
     Discard(String, Position),
     Import(String, Import),
-    // Owners of 0.1.1 respond to the following with `UNKNOWN_CALL`.
     /// Deletes the inbox and some arrivals. Responds with [`Discarded`].
     DiscardAll(String),
-    /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s. The tickets of each follow, where earlier releases ignore them.
+    /// Like `Scan`, for the records of jobs. Responds with [`JobReport`]s. The tickets of each follow.
     Jobs(std::ops::Range<Bytes>),
     /// Responds with the index and the error of the first entity whose kind or state the program does not know, if there is one.
     Check(Vec<(RecordKey, Content)>),
-    /// Like `Import` of an entity, with the bytes of [`Head::encode`] for a head that has sections.
+    /// Like `Import` of an entity, with the bytes of [`Head::encode`].
     ImportEntity(String, Content, Bytes),
     /// With the name of a job. Both respond with whether it exists.
     RetryJob(String, String),
     CancelJob(String, String),
-    /// Like `CancelJob`, with the reason. Since 0.1.3, like the following.
+    /// Like `CancelJob`, with the reason.
     AbortJob(String, String, String),
     /// With the timer's name. Responds with nothing.
     RepeatTimer(String, String, Rule),
@@ -311,7 +283,7 @@ pub(crate) enum Inspect {
     Keys(Option<String>, Bytes),
     /// Responds with the names of the kinds that the owner's program has.
     Kinds,
-    /// Resumes or discards a job that is kept since this failure. Responds with whether there was one. Since protocol version 8.
+    /// Resumes or discards a job that is kept since this failure. Responds with whether there was one.
     EndFailure {
         kind: String,
         job: String,
@@ -391,7 +363,7 @@ impl Wake {
 /// The calls of subscriptions. Encoded by position: append only.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Follow {
-    /// The [`Tail`] of a log. For a node, the entity's [`Life`](crate::engine::grant::Life) follows, which earlier releases ignore.
+    /// The [`Tail`] of a log. For a node, the entity's [`Life`](crate::engine::grant::Life) follows.
     Read {
         kind: String,
         log: String,
@@ -432,52 +404,5 @@ pub(crate) fn encode(value: &impl Serialize) -> Bytes {
 impl Call<'_> {
     pub(crate) fn encode(&self) -> Bytes {
         encode(self)
-    }
-}
-
-/// Gives a type to the errors that the wire tells apart only by their text. Released peers send and compare the same texts.
-fn classify(mut error: Error) -> Error {
-    error.context = match error.to_string().as_str() {
-        UNKNOWN_CALL => Context::UnknownCall,
-        SNAPSHOT_LOST => Context::SnapshotLost,
-        _ => Context::None,
-    };
-    error
-}
-
-pub(crate) fn decode_response(mut bytes: Bytes) -> Result<Bytes, Error> {
-    let unreadable = "the owner's response cannot be read; do all nodes run the same release?";
-    let response: Result<&[u8], Error> = match postcard::take_from_bytes(&bytes) {
-        Ok((response, [])) => response,
-        _ => Err(Error::new(ErrorKind::ReplyLost, unreadable)),
-    };
-    let start = bytes.len() - response.map_err(classify)?.len();
-    bytes.advance(start);
-    Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn golden_texts_of_errors_that_released_peers_compare() {
-        for (text, context) in [
-            (
-                "the owner cannot read the call; do all nodes run the same release?",
-                Context::UnknownCall,
-            ),
-            (
-                "the backup's snapshot is gone, because shard 0 has moved, or two other backups have begun; run it again",
-                Context::SnapshotLost,
-            ),
-            ("the call has no key", Context::None),
-        ] {
-            // `Err`, `ErrorKind::Invalid`, and the length of the text.
-            let response = [&[1, 10, text.len() as u8], text.as_bytes()].concat();
-            let error = decode_response(response.into()).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid);
-            assert_eq!(error.context, context);
-        }
     }
 }

@@ -133,20 +133,6 @@ impl World {
     }
 }
 
-async fn with_an_older_node() -> World {
-    let mut world = World::new(|_| Some(program(2)));
-    let released = funk::versions::VersionRange {
-        oldest: 1,
-        newest: 5,
-    };
-    world.describe = Box::new(move |n, builder| match n {
-        3 => builder.versions(released),
-        _ => builder,
-    });
-    world.start_all().await;
-    world
-}
-
 fn keys_in_shard(shard: u32) -> impl Iterator<Item = String> {
     let keys = (0..).map(|n| format!("k{n}"));
     keys.filter(move |key| funk::key::shard_of(key.as_bytes(), World::SHARDS).0 == shard)
@@ -414,7 +400,7 @@ fn indexes_follow_a_restore_and_an_import() {
 }
 
 #[test]
-fn a_backup_with_indexes_is_restored_over_a_catalog_but_not_on_older_nodes() {
+fn a_backup_with_indexes_is_restored_over_a_catalog() {
     let mut file = Vec::new();
     simulate(async {
         let world = World::with(|| program(2)).await;
@@ -430,16 +416,6 @@ fn a_backup_with_indexes_is_restored_over_a_catalog_but_not_on_older_nodes() {
             .restore(Cursor::new(&file), IfNotEmpty::Fail, drop);
         restored.await.unwrap();
         assert_eq!(keys(world.client.find(TAGS)).await, "a");
-    });
-    simulate(async {
-        let world = with_an_older_node().await;
-        world.tell("b", set("", 1)).await;
-        let restored = world
-            .client
-            .restore(Cursor::new(&file), IfNotEmpty::Replace, drop);
-        let error = restored.await.unwrap_err().to_string();
-        assert!(error.contains("upgrade all nodes"), "{error}");
-        assert!(world.client.get("order", "b").await.unwrap().is_some());
     });
 }
 
@@ -522,24 +498,6 @@ fn a_store_without_indexes_keeps_its_entities_working() {
             ErrorKind::Invalid,
             "has_indexes",
         );
-    });
-}
-
-#[test]
-fn indexes_wait_until_all_nodes_have_them() {
-    simulate(async {
-        let mut world = with_an_older_node().await;
-        world.tell("a", set("t", 1)).await;
-        fails(
-            world.client.find(TAGS).await,
-            ErrorKind::Unavailable,
-            "upgraded",
-        );
-        assert_eq!(world.index_bytes().await, 0);
-        world.describe = Box::new(|_, builder| builder);
-        world.replace(3, 2).await;
-        until(async || world.client.find(TAGS).await.is_ok()).await;
-        assert_eq!(keys(world.client.find(TAGS)).await, "a");
     });
 }
 

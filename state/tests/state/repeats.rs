@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::time::UNIX_EPOCH;
 
 use funk::typed::Message;
-use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::limits::MAX_REPEATING_TIMERS;
 use funk_state::store::SimulatedStore;
@@ -233,36 +232,6 @@ fn repeating_timers_have_limits() {
 fn line(repeat: &serde_json::Value) -> Exported {
     let line = json!({"kind": "clock", "key": "k", "timers": {"t": 0}, "repeats": repeat});
     serde_json::from_str(&line.to_string()).unwrap()
-}
-
-#[test]
-fn repeating_timers_wait_until_all_nodes_know_them() {
-    simulate(async {
-        let mut world = World::new(|_| Some(clocks()));
-        let old = VersionRange {
-            newest: 5,
-            ..VersionRange::SPOKEN
-        };
-        world.describe = Box::new(move |n, builder| match n {
-            3 => builder.versions(old),
-            _ => builder,
-        });
-        world.start_all().await;
-        let line = line(&json!({"t": {"every": 1_000}}));
-        for error in [
-            world.set(every("t", 1_000)).await.unwrap_err(),
-            world.client.import(&line).await.unwrap_err(),
-        ] {
-            assert!(
-                error.is_retryable() && error.to_string().contains("upgraded"),
-                "{error}"
-            );
-        }
-        world.describe = Box::new(|_, builder| builder);
-        world.stop(3).await;
-        world.start(3).await;
-        until(async || world.set(every("t", 1_000)).await.is_ok()).await;
-    });
 }
 
 #[test]

@@ -134,9 +134,7 @@ fn load_failure(
     node: &NodeStatus,
     foreign: Option<Data>,
 ) -> Failure {
-    // Only the owner's text tells this refusal from others.
-    if !matches!(&error, BackupError::Cluster(error) if error.to_string().contains("confirm with --replace"))
-    {
+    if !error.is_not_empty() {
         return backup::restore_failure(name, error);
     }
     let id = node.cluster_id.map(|id| format!(" with the id {id}"));

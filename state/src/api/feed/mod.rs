@@ -36,9 +36,9 @@ pub use crate::types::feed::position::Position;
 pub use crate::types::feed::{
     Change, Event, FeedError, Gap, Page, ReaderStatus, Start, Status, Value,
 };
+use crate::wire::Call;
 use crate::wire::feed::FeedCall;
 pub use crate::wire::feed::HandlerFailure;
-use crate::wire::{Call, await_upgrade, is_unknown_call};
 pub use handler::Handler;
 pub use retained::Retained;
 
@@ -119,13 +119,9 @@ impl EntityClient {
         self.call_feed(FeedCall::Status).await
     }
 
-    /// Returns the handlers whose last page has failed. A node of release 0.1.3 reports none: its condition `feed` has the error.
+    /// Returns the handlers whose last page has failed.
     pub async fn failing_handlers(&self) -> Result<Vec<HandlerFailure>, FeedError> {
-        let call = Call::Feed(FeedCall::Failures);
-        match self.send_repeatable(ShardId(0), call).await {
-            Err(error) if is_unknown_call(&error) => Ok(Vec::new()),
-            response => decode(&response?)?,
-        }
+        self.call_feed(FeedCall::Failures).await
     }
 
     /// Deletes the stored position of a handler or archiver, and returns whether there was one. A handler that still runs begins again.
@@ -145,6 +141,6 @@ impl EntityClient {
         call: FeedCall,
     ) -> Result<T, FeedError> {
         let response = self.send_repeatable(ShardId(0), Call::Feed(call)).await;
-        decode(&response.map_err(await_upgrade)?)?
+        decode(&response?)?
     }
 }

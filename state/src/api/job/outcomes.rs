@@ -18,7 +18,7 @@ use crate::format::record::State;
 use crate::shell::service::publishing::NEWS_TIMEOUT;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{JobOutcome, RetryPolicy};
-use crate::wire::{Call, SERVICE, await_upgrade};
+use crate::wire::{Call, SERVICE};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long one poll of `wait_for_job` waits for the other job to end.
@@ -75,7 +75,7 @@ impl EntityClient {
                 Err(error) if error.may_be_executed() => {
                     Err(Error::new(ErrorKind::Unavailable, error.to_string()))
                 }
-                Err(error) => Err(await_upgrade(error)),
+                Err(error) => Err(error),
             };
             let may_change = outcome
                 .as_ref()

@@ -275,7 +275,7 @@ impl Drop for Unfinished<'_> {
             ..
         } = self.run;
         let Some(since) = self.since else { return };
-        if !attempt.has_workflows || attempt.is_suspended() || branches.is_aborted() {
+        if attempt.is_suspended() || branches.is_aborted() {
             return;
         }
         if lock(racing).iter().any(|step| step == self.name) {
@@ -308,16 +308,13 @@ impl Run {
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
-        let needs_workflows = options.is_some();
+        let has_options = options.is_some();
         let options = options.unwrap_or_default();
         let decode = |stored| self.decode_result(&stored, options.migrate.as_deref());
         if let Some(stored) = self.replayed_step(name).await {
             return Ok(self.or_abort(decode(stored)).await);
         }
         let _open = self.open_step(name).await?;
-        if needs_workflows {
-            self.or_abort(self.shell.gateway.check_workflows()).await;
-        }
         let environment = self.shell.node.environment();
         let called_at = environment.now();
         let mut unfinished = Unfinished {
@@ -327,7 +324,7 @@ impl Run {
             since: Some(called_at),
         };
         loop {
-            let step = match self.use_permit(name, needs_workflows) {
+            let step = match self.use_permit(name, has_options) {
                 Some(id) => Step::New(id, 1),
                 None => Box::pin(self.begin(name, options.limit.as_deref())).await,
             };
@@ -435,10 +432,6 @@ impl Run {
 
     /// Tells the owner of an action's error. Returns whether the plan retries the step.
     async fn report(&self, name: &str, error: &BoxError, plan: Option<Plan>) -> bool {
-        if !self.shell.gateway.has_workflows() {
-            self.attempt.end_try(name);
-            return false;
-        }
         let stored = (!error.is::<NotYet>()).then(|| self.error_types.store(error));
         // One at a time, so that the job can drop a second step that fails before its error is noted.
         let _turn = self.reporting.lock().await;

@@ -382,9 +382,12 @@ impl World {
             Task::Timer(hold) => match shard.due_timer(hold, now).unwrap() {
                 Some(due) if fails => {
                     assert_eq!(
-                        shard.postpone(lock, &due, false, Duration::ZERO, 0, now),
+                        shard.postpone(lock, &due, Duration::ZERO, 0, now),
                         Ok(Some(1))
                     );
+                    if !content.head().firings.contains_key(&due.name) {
+                        content.set_firing(&due.name, Some(due.firing()));
+                    }
                     content.timers.insert(
                         due.name,
                         Timer {

@@ -85,10 +85,7 @@ impl Blob {
             terms.map_err(|reason| Error::invalid(format!("the index {index:?}: {reason}")));
         let checked = terms.and_then(|terms| self.replace_terms(index, Terms::new(version, terms)));
         match checked {
-            Err(error)
-                if self.stored.lacks_terms(index, version)
-                    && self.entity.shell.gateway.has_workflows() =>
-            {
+            Err(error) if self.stored.lacks_terms(index, version) => {
                 self.replace_terms(index, Terms::failed(version, &error))
             }
             checked => checked,

@@ -9,7 +9,6 @@ use super::{Archive, ArchiveError, Result, intact};
 use crate::api::client::EntityClient;
 use crate::internal::feed::{self, Head, Point};
 use crate::mutants::{Mutant, mutated};
-use crate::types::feed::Gap;
 use crate::wire::lineage::Source;
 
 pub(super) const ADVICE: &str = "If this cluster is a copy, give it its own URL. \
@@ -56,9 +55,8 @@ impl Archive {
 
     /// Records which cluster has the present timeline.
     pub(super) async fn write_label(&self, client: &EntityClient) -> Result<()> {
-        if let Some(identity) = feed::identity(client).await?
-            && let Some(name) = identity.timeline.map(label)
-        {
+        let identity = feed::identity(client).await?;
+        if let Some(name) = identity.timeline.map(label) {
             let (cluster, store) = (identity.cluster, identity.store);
             let object = format::seal(&name, &Label { cluster, store });
             self.create(&name, object).await?;
@@ -68,13 +66,7 @@ impl Archive {
 
     /// Whether a cluster may write the segment that follows this one.
     async fn is_owner(&self, newest: &Header, client: &EntityClient) -> Result<bool> {
-        let Some(identity) = feed::identity(client).await? else {
-            // Nodes of 0.1.3 reveal only that their store has had a reader in an earlier timeline.
-            let status = client.feed_status().await?;
-            let mut gaps = status.readers.iter().map(|reader| reader.gap);
-            return Ok(status.position.point.timeline == newest.end.timeline
-                || gaps.any(|gap| gap == Some(Gap::NewTimeline)));
-        };
+        let identity = feed::identity(client).await?;
         let timeline = newest.end.timeline;
         let is_current = |position: &Point| {
             position.timeline == timeline

@@ -13,17 +13,16 @@ use funk::ShardId;
 use funk::runtime::Environment;
 
 use crate::api::client::EntityClient;
-use crate::format::key_type::KeyType;
 use crate::format::record::{Record, RecordKey};
 use crate::internal::feed;
 use crate::operator::export::decode;
 use crate::store::batch::BackupSize;
 use crate::store::control::{Row, START};
 use crate::store::{Change, disk};
-use crate::types::error::{Context, Error, ErrorKind};
+use crate::types::error::{Code, Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
 use crate::wire::lineage::Source;
-use crate::wire::{BACKUP_TOO_NEW, Begin, Mark, Operation, Origin, is_unknown_call};
+use crate::wire::{Begin, Mark, Operation, Origin};
 use file::{Reader, Writer};
 use renumber::renumber;
 
@@ -116,7 +115,12 @@ impl BackupError {
     /// Whether another attempt may succeed without any repair, as after a node has restarted.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Cluster(error)
-            if error.is_retryable() || error.kind() == ErrorKind::Ambiguous || error.context == Context::SnapshotLost)
+            if error.is_retryable() || error.kind() == ErrorKind::Ambiguous || error.has_code(Code::SnapshotLost))
+    }
+
+    /// Whether a restore has changed nothing because the cluster has state, and [`IfNotEmpty::Fail`] applies.
+    pub fn is_not_empty(&self) -> bool {
+        matches!(self, Self::Cluster(error) if error.has_code(Code::NotEmpty))
     }
 }
 
@@ -135,23 +139,6 @@ fn check(input: impl Read, mut visit: impl FnMut(&Change, u64)) -> Result<Summar
         visit(&row, reader.summary.records);
     }
     Ok(reader.summary)
-}
-
-/// Whether only nodes with protocol version 6 understand a row.
-fn needs_sections(row: &Change) -> bool {
-    use KeyType::*;
-    let content = || Some(Record::decode(row.value.as_ref()?).ok()?.content);
-    match KeyType::of(&row.key) {
-        Some(Term | Mark | Catalog | Waiting | Limit) => true,
-        Some(Row | Period) => false,
-        Some(Job) => content().is_some_and(|job| job.state.is_some()),
-        Some(Entity | IdempotencyKey | Reply | Rest | Arrival | Inbox | Garbage) | None => {
-            content().is_some_and(|content| {
-                let head = content.head();
-                head.has_sections() || head.maps.keys().any(|map| head.is_steps(map))
-            })
-        }
-    }
 }
 
 /// Transfers a page, and sizes the next. It at most doubles, because links let short bursts pass at a higher rate.
@@ -182,15 +169,11 @@ impl EntityClient {
         let (id, origin): (u64, Origin) = decode(&begun)?;
         let source = match decode::<(u64, Origin, Source)>(&begun) {
             Ok((.., source)) => Some(source),
-            // In a rolling upgrade, the owner may name it only in this way.
-            Err(_) => feed::identity(self)
-                .await
-                .ok()
-                .flatten()
-                .map(|identity| Source {
-                    cluster: identity.cluster,
-                    store: identity.store,
-                }),
+            // An owner of 0.1.4 names it only in this way.
+            Err(_) => feed::identity(self).await.ok().map(|identity| Source {
+                cluster: identity.cluster,
+                store: identity.store,
+            }),
         };
         let read = |after, bytes| self.step::<Vec<Row>>(Operation::ReadBackup { id, after, bytes });
         let (mut writer, mut after, mut bytes) = (
@@ -247,14 +230,13 @@ impl EntityClient {
     ///
     /// # Errors
     ///
-    /// As for `restore`, or if the nodes run a release before 0.1.3.
+    /// As for `restore`.
     pub async fn restore_suspended(
         &self,
         input: impl Read + Seek,
         existing: IfNotEmpty,
         progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
-        self.step::<()>(Operation::FinishSuspended(None)).await?;
         let finish = |generation, _| Operation::FinishSuspended(Some(generation));
         self.load_backup(input, existing, Begin::Always, finish, progress)
             .await
@@ -271,39 +253,25 @@ impl EntityClient {
     ) -> Result<Summary, BackupError> {
         let mut report = |phase, done, total| progress(Progress { phase, done, total });
         input.rewind()?;
-        let mut is_new = false;
         let mut file_bytes = 0;
         let summary = check(&mut input, |row, done| {
-            is_new = is_new || needs_sections(row);
             file_bytes += disk::file_bytes(row);
             report("records verified", done, None);
         })?;
-        if is_new {
-            let checked = self.send_step(ShardId(0), Operation::RequireSections).await;
-            checked.map_err(|error| match is_unknown_call(&error) {
-                true => Error::invalid(BACKUP_TOO_NEW),
-                false => error,
-            })?;
-        }
         let size = BackupSize {
             rows: summary.records,
             bytes: summary.bytes,
             file_bytes: Some(file_bytes),
         };
-        // `BeginRestore` makes a coarser estimate, which only an owner of an earlier release needs.
-        let unchecked = match self.step::<()>(Operation::CheckRoom(size)).await {
-            Ok(()) => BackupSize::default(),
-            Err(error) if is_unknown_call(&error) => size,
-            Err(error) => return Err(error.into()),
-        };
+        self.step::<()>(Operation::CheckRoom(size)).await?;
         input.rewind()?;
         let (mut reader, replaces) = (Reader::new(input)?, existing == IfNotEmpty::Replace);
         let origin = reader.origin.clone();
         let begin = match begin {
             Begin::Always => Operation::BeginRestore {
                 origin,
-                rows: unchecked.rows,
-                bytes: unchecked.bytes,
+                rows: 0,
+                bytes: 0,
                 replaces,
             },
             Begin::After(last) => Operation::BeginAfter {
@@ -312,9 +280,7 @@ impl EntityClient {
                 replaces,
             },
         };
-        let begun = self.send_step(ShardId(0), begin).await?;
-        let (mark, is_lossless): (Mark, bool) =
-            decode(&begun).or_else(|_| decode(&begun).map(|mark| (mark, false)))?;
+        let (mark, is_lossless): (Mark, bool) = self.step(begin).await?;
         self.await_owners(mark).await?;
         let (generation, mut deleted) = (mark.generation, 0);
         while let count @ 1.. = self
@@ -334,7 +300,6 @@ impl EntityClient {
                 next.take_if(|row| rows.is_empty() || bytes + row.bytes() <= page_bytes)
             {
                 bytes += row.bytes();
-                // Not on the nodes: those of an earlier release would leave their part of the rows as it is.
                 rows.push(match is_lossless {
                     true => row,
                     false => renumber(row, generation),

@@ -27,7 +27,6 @@ use crate::api::client::EntityClient;
 use crate::format::record::BYTES_VERSION;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::is_unknown_call;
 use check::Plan;
 pub(crate) use check::check_expiry;
 use lines::{Batch, Batches, Line, MAX_BATCH_KEYS};
@@ -193,7 +192,7 @@ impl EntityClient {
         // Two imports at once could both discard the old messages before either adds its own.
         let is_alone = run.plan.has_messages() && !mutated(Mutant::ImportsOverlap);
         let result = match self.paused(is_alone, run.apply()).await {
-            // A custom store, or nodes of an older release.
+            // A custom store has no pauses.
             Err(error) if error.kind() == ErrorKind::Invalid && !run.has_begun => {
                 let warning = format!("timers cannot be paused during this import: {error}");
                 run.summary.warnings.push(warning);
@@ -249,11 +248,6 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
                 Ok(Some((at, error))) => {
                     let number = numbers.get(at).copied().unwrap_or_default();
                     return Err(ImportError::invalid(number, error));
-                }
-                Err(error) if is_unknown_call(&error) => {
-                    let warning =
-                        "nodes of an older release cannot check kinds and states in advance";
-                    self.summary.warnings = vec![warning.to_owned()];
                 }
                 Err(error) => return Err(ImportError::NotBegun(error)),
             }

@@ -15,7 +15,7 @@ use crate::format::record::{Content, RecordKey};
 use crate::mutants::{Mutant, mutated};
 use crate::operator::parts::Address;
 use crate::types::error::{Error, ErrorKind};
-use crate::wire::{Import, Inspect, encode, is_unknown_call};
+use crate::wire::{Import, Inspect, encode};
 
 /// How long a request is retried: longer than a failover, and than the sweep of replaced rows in a store that is nearly full.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -229,21 +229,6 @@ impl Requests<'_> {
         if !plan.replaces_messages() || mutated(Mutant::ImportKeepsMessages) {
             return Ok(0);
         }
-        match retry(|| self.client.discard_messages(kind, key.clone())).await {
-            Err(error) if is_unknown_call(&error) => self.check_no_messages(entity).await,
-            discarded => discarded,
-        }
-    }
-
-    /// An owner before 0.1.2 cannot discard messages, and one before 0.1.1 has none.
-    async fn check_no_messages(&self, entity: &RecordKey) -> Result<u64, Error> {
-        let (kind, key) = kind_and_key(entity);
-        match retry(|| self.client.waiting_messages_of(kind, key.clone())).await {
-            Ok(Some(_)) => Err(Error::invalid(format!(
-                "messages wait for {entity}, and its owner's release cannot replace them; finish the upgrade"
-            ))),
-            Err(error) if !is_unknown_call(&error) => Err(error),
-            _ => Ok(0),
-        }
+        retry(|| self.client.discard_messages(kind, key.clone())).await
     }
 }

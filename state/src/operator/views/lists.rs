@@ -23,18 +23,15 @@ use crate::operator::jobs::JobStatus;
 use crate::operator::parts::{Address, line};
 use crate::types::error::Error;
 use crate::types::position::Position;
-use crate::wire::{Call, FailingTimers, Inspect, is_unknown_call};
+use crate::wire::{Call, FailingTimers, Inspect};
 
 fn all_of(key_type: KeyType) -> Range<Bytes> {
     prefixed(vec![key_type as u8].into())
 }
 
-/// The kinds of the program. A node of a release before 0.1.3 names none.
+/// The kinds of the program.
 pub async fn kinds(client: &EntityClient) -> Result<BTreeSet<String>, Error> {
-    match client.inspect(&Address::Shard(SHARD), Inspect::Kinds).await {
-        Err(error) if is_unknown_call(&error) => Ok(BTreeSet::new()),
-        kinds => kinds,
-    }
+    client.inspect(&Address::Shard(SHARD), Inspect::Kinds).await
 }
 
 /// An entity in a list, with the beginning of its value.

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use funk::Cluster;
-use funk::versions::since;
 
 use super::Custody;
 use crate::engine::custody::ControlRecord;
@@ -68,17 +67,10 @@ impl Custody {
     /// Waits briefly for a timeline if all nodes want one, so that the feed of a new cluster has its first changes.
     pub(crate) async fn await_timeline(&self) {
         let is_rollout = |cluster: Cluster| {
-            // No timeline can begin beside a node of an earlier version.
-            let has_older = cluster
-                .status()
-                .members
-                .iter()
-                .any(|member| member.versions.newest < since::WORKFLOWS);
             let members = cluster.members();
-            has_older
-                || members
-                    .iter()
-                    .any(|member| !member.tags.is_empty() && member.tags.get(TAG).is_none())
+            members
+                .iter()
+                .any(|member| !member.tags.is_empty() && member.tags.get(TAG).is_none())
         };
         if self.node.settings.feed_bytes.is_none()
             || self.gateway.control().is_err()

@@ -41,11 +41,11 @@ use super::node::Node;
 use crate::store::StoreError;
 use crate::store::control::START;
 use crate::store::feed::FeedStore;
-use crate::types::error::{Error, ErrorKind};
+use crate::types::error::{Code, Error, ErrorKind};
 use crate::types::feed::{Change, FeedError};
 use crate::types::limits::MAX_PAGE_CHANGES;
 use crate::wire::encode;
-use crate::wire::feed::{FeedCall, NO_FEED};
+use crate::wire::feed::FeedCall;
 use failures::Failures;
 
 /// The owner of this shard maintains the feed, and runs the handlers.
@@ -109,7 +109,7 @@ impl Feed {
     }
 
     fn store(&self) -> Result<&dyn FeedStore, Error> {
-        let custom = |_| Error::invalid(NO_FEED);
+        let custom = |_| Error::coded(Code::NoFeed);
         Ok(self.gateway.control().map_err(custom)?)
     }
 

@@ -40,7 +40,6 @@ impl Feed {
         if wanted_retention(&self.node.cluster()?).is_none() {
             return Err(FeedError::Off);
         }
-        self.gateway.check_feed()?;
         let standing = self.custody.standing.borrow();
         let reason = standing
             .closure()

@@ -133,9 +133,6 @@ impl Feed {
         };
         upkeep.off_since = None;
         let store = self.store()?;
-        if setting.is_none() {
-            self.gateway.check_feed()?;
-        }
         // Commits fail without the tables, which a partial dump may lack.
         if setting.is_none() || upkeep.failing_since.is_some() {
             self.ask(store.create()).await?;
@@ -249,7 +246,6 @@ impl Feed {
         old: Option<Setting>,
         retention_bytes: u64,
     ) -> Result<(), Error> {
-        self.gateway.check_feed()?;
         let announced = Setting {
             retention_bytes,
             timeline: self.node.new_id(),

@@ -39,9 +39,7 @@ impl Indexes {
 
     /// Call when this node's program lacks the catalog's version. Returns the older version whose build has begun, if one has.
     pub(super) async fn revert_if_unused(&self, id: &IndexId, newer: u32) -> Option<u32> {
-        let own = self
-            .program_version(id)
-            .filter(|own| *own < newer && self.gateway.has_workflows())?;
+        let own = self.program_version(id).filter(|own| *own < newer)?;
         let now = self.node.now().lease;
         {
             let mut asked = lock(&self.asked_for_versions);

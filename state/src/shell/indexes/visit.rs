@@ -155,9 +155,7 @@ impl Indexes {
         let kind = entity.as_entity().unwrap_or_default().0;
         let catalog = held.step(|shard, _| shard.catalog().clone());
         let derived = match derives {
-            true => self
-                .kinds
-                .derive(entity, &content, self.gateway.has_workflows()),
+            true => self.kinds.derive(entity, &content, true),
             false => Ok(Derived::new()),
         };
         let derived = derived.and_then(|derived| {

@@ -128,8 +128,7 @@ impl Inspector {
             }
             Inspect::Check(contents) => Ok(encode(&self.check_imports(&contents))),
             Inspect::ImportEntity(kind, content, head) => {
-                self.gateway
-                    .check_sections("repeating timers and indexes")?;
+                self.gateway.check_rows()?;
                 let head = Head::decode(&head).map_err(Error::invalid)?;
                 self.import(owned, &kind, key, Import::Entity(content, head))
                     .await?;

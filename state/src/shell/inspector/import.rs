@@ -18,7 +18,6 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::records::Records;
 use crate::shell::records::locking::Outcome;
 use crate::shell::transaction::access::Writer;
-use crate::shell::transaction::steps::FEATURE;
 use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::Error;
 use crate::types::ids::{CollectionId, JobId};
@@ -101,12 +100,12 @@ impl Inspector {
             return Ok(true);
         };
         if job_of(name).is_some() {
-            self.gateway.check_sections(FEATURE)?;
+            self.gateway.check_rows()?;
             // Steps without their job would never be deleted (rule W5).
             return Ok(content.head().is_steps(name));
         }
         if let Some(job) = kept_job_of(name) {
-            self.gateway.check_kept_jobs()?;
+            self.gateway.check_indexes()?;
             // A job is running or kept, never both.
             return Ok(!content.head().jobs.contains_key(job));
         }

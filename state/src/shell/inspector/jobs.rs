@@ -6,7 +6,7 @@ use funk::OwnedShard;
 use super::Inspector;
 use crate::engine::jobs::lifecycle::Phase;
 use crate::engine::jobs::record::JobRecord;
-use crate::engine::rows::{ONLY, Row};
+use crate::engine::rows::Row;
 use crate::format::feed::changes::TRACES;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
@@ -91,8 +91,7 @@ impl Inspector {
         };
         match named.await {
             Ok(false) => return Ok(None),
-            Ok(true) if report.last_error.is_some() => {}
-            Ok(true) => report.last_error = self.scheduler.timer_errors.last(&job, ONLY),
+            Ok(true) => {}
             Err(error) if error.kind() == ErrorKind::Unreadable => {
                 report.last_error = Some(error.to_string());
             }

@@ -141,8 +141,7 @@ impl Inspector {
     ) -> Result<(), Error> {
         let head = Head::decode(&changes.head).map_err(Error::invalid)?;
         if head.has_sections() {
-            self.gateway
-                .check_sections("repeating timers and indexes")?;
+            self.gateway.check_rows()?;
         }
         // What a removed kind has left behind can be deleted.
         if !changes.content.is_empty() || head != Head::default() {

@@ -55,10 +55,10 @@ impl Limits {
         }
     }
 
-    /// Shard 0, if this node owns it and the cluster has limits.
+    /// Shard 0, if this node owns it and the store can hold limits.
     fn own_shard(&self) -> Option<OwnedShard> {
         let epoch = self.shards.get(SHARD).ok()?.step(|shard| shard.epoch())?;
-        self.gateway.check_step_limits().ok()?;
+        self.gateway.check_indexes().ok()?;
         Some(OwnedShard {
             shard: SHARD,
             epoch,
@@ -70,7 +70,7 @@ impl Limits {
         owned: OwnedShard,
         call: LimitCall,
     ) -> Result<Bytes, Error> {
-        self.gateway.check_step_limits()?;
+        self.gateway.check_indexes()?;
         if owned.shard != SHARD && !matches!(call, LimitCall::Admit(..)) {
             return Err(Error::invalid("this shard does not have the limits"));
         }

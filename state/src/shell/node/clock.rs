@@ -12,7 +12,6 @@ use funk::internal::extension::Extension;
 use funk::runtime::Environment;
 use funk::status::MemberStatus;
 use funk::transport::{BoxFuture, Stream};
-use funk::versions::since;
 use funk::{Cluster, MemberState, NodeId, Role, ServiceError, ServiceRequest};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -155,9 +154,7 @@ fn panel(cluster: &Cluster) -> Option<Vec<MemberStatus>> {
     members.retain(|member| {
         let is_gone =
             matches!(member.state, MemberState::Failed | MemberState::Left) && !votes(member);
-        member.kind != MemberKind::NonMember
-            && member.versions.newest >= since::CLOCK_COMPARISON
-            && !is_gone
+        member.kind != MemberKind::NonMember && !is_gone
     });
     members.sort_by_key(|member| !votes(member));
     members.truncate(MAX_PANEL);

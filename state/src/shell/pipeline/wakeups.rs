@@ -23,7 +23,7 @@ impl Pipeline {
         let Some(cluster) = deliveries.peek().and_then(|_| self.node.cluster().ok()) else {
             return;
         };
-        if self.gateway.reports_deliveries(&cluster) {
+        if self.gateway.reports_deliveries() {
             return;
         }
         let (map, mut owners) = (cluster.shard_map(), BTreeMap::new());
@@ -53,8 +53,7 @@ impl Pipeline {
     /// Tells the owner of shard 0 about the tickets of a commit. If that is lost, its next scan finds them.
     pub(super) fn wake_limits(&self, batches: &[Batch]) {
         let (changed, node) = (Changed::in_batches(batches), self.node.clone());
-        let is_unreported = |cluster| !self.gateway.reports_deliveries(&cluster);
-        if !changed.0.is_empty() && node.cluster().is_ok_and(is_unreported) {
+        if !changed.0.is_empty() && !self.gateway.reports_deliveries() {
             let call = async move { drop(node.call_limits(SHARD, LimitCall::Wake(changed)).await) };
             drop(self.node.environment().spawn(call));
         }

@@ -49,8 +49,7 @@ impl Records {
             is_store_full,
             is_memory_exhausted: self.shards.tasks.memory.is_exhausted(),
             replies: self.gateway.reply_budget(is_store_full),
-            has_periods: self.gateway.has_periods()
-                && self.shards.tasks.memory.has_room_for_receipts(),
+            has_periods: self.shards.tasks.memory.has_room_for_receipts(),
         }
     }
 

@@ -14,7 +14,6 @@ use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
 use crate::engine::jobs::record::{Failed, JobRecord};
-use crate::engine::rows::ONLY;
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
@@ -30,7 +29,7 @@ use crate::shell::registry::Background;
 use crate::shell::shards::owned;
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
-use crate::shell::transaction::steps::{FEATURE, Steps};
+use crate::shell::transaction::steps::Steps;
 use crate::shell::transaction::stored::Stored;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
@@ -147,17 +146,12 @@ impl Run<'_> {
         self.write(Some(&job))
     }
 
-    /// Whether all nodes know the progress in a job's record.
-    fn keeps_progress(&self) -> bool {
-        self.scheduler.gateway.check_sections(FEATURE).is_ok()
-    }
-
     /// Changes the progress, and waits until that is durable.
     async fn note(&self, change: impl FnOnce(&mut Progress)) -> Option<()> {
         let old = self.read()?;
         let mut job = old.clone();
         change(&mut job.progress);
-        if job != old && self.keeps_progress() {
+        if job != old {
             self.write(Some(&job))?;
             self.record.sync().await.ok()?;
         }
@@ -195,7 +189,6 @@ impl Run<'_> {
             version,
             node: self.scheduler.node.clone(),
             id: self.id,
-            has_workflows: self.scheduler.gateway.has_workflows(),
             had_tickets: content.head().tickets_of(name).next().is_some(),
             state: Default::default(),
             stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
@@ -411,7 +404,7 @@ impl Run<'_> {
             attempt.read(|state| (state.failure(), state.last_step().map(str::to_owned)));
         let mut policy = RetryPolicy::default();
         // The handler of a failure must succeed in the end (rule W4).
-        if attempt.failure.is_none() && self.keeps_progress() {
+        if attempt.failure.is_none() {
             let reader = Reader::unlocked(&scheduler.records, self.owned, &self.entity, &content);
             policy = reader.retry_policy(&attempt.name).await.ok()?;
         } else if how.is_final() {
@@ -435,12 +428,6 @@ impl Run<'_> {
             scheduler.node.now_ms(),
         );
         (job.progress.step, job.progress.error) = (step, Some(reason.to_owned()));
-        if !self.keeps_progress() {
-            job.progress = Progress::default();
-            scheduler
-                .timer_errors
-                .record(&self.record.hold.key, ONLY, reason);
-        }
         self.write(Some(&job))?;
         node.counters().count(Count::JobFailed);
         if matches!(how, Failed::WithNode | Failed::WithProgram) {

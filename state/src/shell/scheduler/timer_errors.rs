@@ -1,4 +1,4 @@
-//! The last errors of timers and jobs, for `funk state`. They are not stored, because older nodes could not read such a record.
+//! The last errors of timers, for `funk state`. They are not stored, because a timer's record has no place for them.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -30,7 +30,7 @@ impl TimerErrors {
         ));
     }
 
-    pub(crate) fn last(&self, key: &RecordKey, timer: &str) -> Option<String> {
+    fn last(&self, key: &RecordKey, timer: &str) -> Option<String> {
         let (errors, wanted) = (lock(&self.0), hash(key, timer));
         let found = errors.iter().find(|(hash, _)| *hash == wanted);
         found.map(|(_, error)| error.clone())

@@ -199,10 +199,9 @@ impl Scheduler {
             .ok()?;
         let random = node.environment().next_seed();
         let now = self.node.now();
-        let has_firings = self.gateway.has_workflows();
         let failures = lock.step(|shard, lock| {
             shard.check(&held.hold)?;
-            shard.postpone(lock, &due, has_firings, duration, random, now)
+            shard.postpone(lock, &due, duration, random, now)
         });
         drop(lock);
         if let Ok(Some(failures)) = failures {

@@ -38,10 +38,9 @@ use crate::format::record::RecordKey;
 use crate::lock;
 use crate::store::Store;
 use crate::store::log::LogStore;
-use crate::types::error::{Context, Error, ErrorKind};
-use crate::wire::{
-    Call, FOLLOW_MESSAGE, Inspect, NodeTop, UNKNOWN_CALL, WITH_HEADS, WITH_SECTIONS, encode,
-};
+use crate::types::error::{Code, Context, Error, ErrorKind};
+use crate::wire::errors::encode_response;
+use crate::wire::{Call, FOLLOW_MESSAGE, Inspect, NodeTop, encode};
 
 pub(crate) struct EntityService(pub(crate) Arc<Server>);
 
@@ -50,10 +49,11 @@ impl Service for EntityService {
         let response = self.0.serve(&mut request).await;
         let response = response.map_err(|error| for_caller(error, &request));
         // Clients of every release repeat a call after this kind, and only after this one.
-        Ok(encode(&response.map_err(|error| match error.context {
+        let response = response.map_err(|error| match error.context {
             Context::Moving => Error::new(ErrorKind::Ambiguous, error.to_string()),
             _ => error,
-        })))
+        });
+        Ok(encode_response(&response, &request.body))
     }
 
     fn is_resumable(&self) -> bool {
@@ -240,8 +240,8 @@ impl Server {
             shard: call.guard.shard(),
             epoch: call.guard.epoch(),
         };
-        let unreadable = |_| Error::invalid(UNKNOWN_CALL);
-        let (message, rest) = postcard::take_from_bytes(&call.body).map_err(unreadable)?;
+        let unreadable = |_| Error::coded(Code::UnknownCall);
+        let message = postcard::from_bytes(&call.body).map_err(unreadable)?;
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
         if call.key.is_empty()
             && !matches!(
@@ -334,7 +334,7 @@ impl Server {
             Call::Get(kind) => {
                 let content =
                     Box::pin(self.inspector.replace(owned, &kind, &call.key, None)).await?;
-                with_heads(&content, vec![content.head.as_deref()], rest)
+                Ok(with_heads(&content, vec![content.head.as_deref()]))
             }
             Call::Put(kind, content) => {
                 Box::pin(
@@ -350,7 +350,7 @@ impl Server {
                     .entities
                     .iter()
                     .map(|(_, content)| content.as_ref().ok()?.head.as_deref());
-                with_heads(&page, heads.collect(), rest)
+                Ok(with_heads(&page, heads.collect()))
             }
             Call::Operate(operation) => {
                 Box::pin(
@@ -376,24 +376,8 @@ fn for_caller(error: Error, request: &ServiceRequest) -> Error {
     }
 }
 
-/// A caller that does not know heads would take an entity without its rows for all of it. The same holds for sections.
-fn with_heads(
-    response: &impl serde::Serialize,
-    heads: Vec<Option<&Head>>,
-    known: &[u8],
-) -> Result<Bytes, Error> {
-    match known {
-        [WITH_SECTIONS] => {
-            let heads = heads.into_iter().map(|head| head.map(Head::encode));
-            Ok(encode(&(response, Vec::from_iter(heads))))
-        }
-        _ if heads.iter().flatten().any(|head| head.has_sections()) => Err(Error::invalid(
-            "an entity uses a feature of protocol version 6, such as a repeating timer; upgrade this client to read it",
-        )),
-        [WITH_HEADS] => Ok(encode(&(response, heads))),
-        _ if heads.iter().all(Option::is_none) => Ok(encode(response)),
-        _ => Err(Error::invalid(
-            "an entity has collections, jobs or an expiry; upgrade this client to read it",
-        )),
-    }
+/// Appends the head of each entity, which the encoding of its content leaves out.
+fn with_heads(response: &impl serde::Serialize, heads: Vec<Option<&Head>>) -> Bytes {
+    let heads = heads.into_iter().map(|head| head.map(Head::encode));
+    encode(&(response, Vec::from_iter(heads)))
 }

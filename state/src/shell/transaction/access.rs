@@ -321,7 +321,7 @@ impl Writer<'_> {
     pub(crate) fn set_timer(&mut self, name: &str, due_ms: u64) {
         self.content.set_timer(name, due_ms);
         // An earlier firing may have been due at the same time (rule E28).
-        if due_ms <= self.records.node.now_ms() && self.records.gateway.has_workflows() {
+        if due_ms <= self.records.node.now_ms() {
             self.content
                 .set_firing(name, Some(self.records.node.new_id()));
         }
@@ -331,7 +331,7 @@ impl Writer<'_> {
     pub(crate) fn repeat_timer(&mut self, name: &str, rule: &Rule) -> bool {
         let mut is_new = false;
         self.attempt(|writer| {
-            writer.records.gateway.check_sections("repeating timers")?;
+            writer.records.gateway.check_rows()?;
             is_new = writer
                 .content
                 .repeat_timer(name, rule, writer.records.node.now_ms())?;
@@ -429,7 +429,6 @@ impl Writer<'_> {
             };
             check_row(&message.body)?;
             if notifies {
-                writer.records.gateway.check_rejections()?;
                 let what = "the size in bytes of a message whose sender is told of a rejection";
                 Error::check_size(what, message.body.data.len(), MAX_RETURNED_MESSAGE_BYTES)?;
                 message.set_sender(writer.key);

@@ -35,8 +35,6 @@ pub struct Attempt {
     pub version: Option<u32>,
     /// The job's id when the attempt began.
     pub(crate) id: JobId,
-    /// Whether all nodes had the rules W6 to W10 then.
-    pub has_workflows: bool,
     /// Whether the job had tickets then.
     pub(crate) had_tickets: bool,
     pub(crate) node: Arc<Node>,

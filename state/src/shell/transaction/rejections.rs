@@ -32,7 +32,6 @@ impl Draft {
         status: Option<u16>,
         reason: &str,
     ) -> Result<usize, Error> {
-        records.gateway.check_rejections()?;
         let map = self.content.head().maps.get(MAP);
         let kept = map.map_or(0, |map| map.len() as usize / 2);
         let newest = self.first_rejected(records, Items::all().reverse()).await?;

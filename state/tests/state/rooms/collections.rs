@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use funk::versions::VersionRange;
 use funk_state::limits::{MAX_COLLECTIONS, MAX_ITEM_BYTES, MAX_ROW_BYTES};
 use funk_state::store::{Fence, Store};
 use funk_state::{ErrorKind, Items};
@@ -300,34 +299,5 @@ fn e16_a_snapshot_waits_for_no_lock_and_has_only_what_is_durable() {
         until(async || IS_LOCKED.load(Relaxed)).await;
         assert_eq!(world.peek("a").await.0, 1);
         assert!(!holder.is_finished());
-    });
-}
-
-#[test]
-fn rows_wait_until_all_nodes_know_them() {
-    simulate(async {
-        let mut world = World::new(|_| Some(rooms()));
-        let old = VersionRange {
-            newest: 4,
-            ..VersionRange::SPOKEN
-        };
-        world.describe = Box::new(move |n, builder| {
-            if n == 3 {
-                builder.versions(old)
-            } else {
-                builder
-            }
-        });
-        world.start_all().await;
-        world.change("a", async |mut room| room.value = 1).await;
-        let error = world.client.ask("a", Post(1)).await.unwrap_err();
-        assert!(
-            error.is_retryable() && error.to_string().contains("upgraded"),
-            "{error}"
-        );
-        world.describe = Box::new(|_, builder| builder);
-        world.stop(3).await;
-        world.start(3).await;
-        until(async || world.client.ask("a", Post(1)).await.is_ok()).await;
     });
 }

@@ -1,6 +1,5 @@
 //! Rule W14: a failure is compensated or kept.
 
-use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::{BoxError, FailedJob, GiveUp, Job, JobOutcome, RetryPolicy, StepOptions, StepTry};
 use futures_util::TryStreamExt;
@@ -202,24 +201,5 @@ fn w14_a_start_waits_for_the_compensation() {
         assert!(world.signal("paid", 7).await && world.signal("approved", 1).await);
         assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
         assert_eq!(effects(0).await, ["reserve", "undo", "reserve"]);
-    });
-}
-
-#[test]
-fn w14_no_job_is_kept_while_a_node_could_not_read_it() {
-    simulate(async {
-        let mut world = World::new(|_| Some(without_compensation()));
-        world.describe = Box::new(|_, builder| {
-            builder.versions(VersionRange {
-                newest: 7,
-                ..VersionRange::SPOKEN
-            })
-        });
-        world.start_all().await;
-        program(charge_and_ship);
-        world.order().await;
-        assert!(world.failure().await.contains("the carrier is down"));
-        world.await_no_job().await;
-        assert!(world.failed_jobs().await.is_empty());
     });
 }

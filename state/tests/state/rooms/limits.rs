@@ -6,7 +6,6 @@ use std::future::pending;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::{BoxError, Job, Limit, LimitNumbers, RetryPolicy, StepOptions};
 use futures_util::TryStreamExt;
@@ -437,28 +436,6 @@ fn w19_a_limited_step_inside_another_is_rejected_and_uses_no_attempt() {
         let job = world.await_job(|job| job.failures >= 2).await;
         assert!(job.last_error.unwrap().contains("can deadlock"));
         assert_eq!((job.attempt, sent(0).await.len()), (1, 0));
-    });
-}
-
-#[test]
-fn w19_a_limited_step_waits_until_all_nodes_have_limits() {
-    simulate(async {
-        let mut world = World::new(|_| Some(rooms()));
-        let older = VersionRange {
-            newest: 7,
-            ..VersionRange::SPOKEN
-        };
-        world.describe = Box::new(move |_, builder| builder.versions(older));
-        world.start_all().await;
-        program(async |job| send(&job, "send", ONE).await);
-        world.order_with(RetryPolicy::default().attempts(1)).await;
-        let job = world.await_job(|job| job.failures >= 2).await;
-        assert!(job.last_error.unwrap().contains("upgraded"));
-        assert!(sent(0).await.is_empty());
-        world.stop_all().await;
-        world.describe = Box::new(|_, builder| builder);
-        world.start_all().await;
-        assert_eq!(sent(1).await, ["a"]);
     });
 }
 

@@ -1,6 +1,5 @@
 //! Rule E29: messages that their handlers refuse for good.
 
-use funk::versions::VersionRange;
 use funk_state::limits::MAX_REJECTED_MESSAGES;
 use funk_state::{Rejected, RejectedMessage};
 use futures_util::TryStreamExt;
@@ -102,31 +101,10 @@ fn e29_a_rejected_message_is_kept_reported_and_resent_once_through_failed_commit
 }
 
 #[test]
-fn e29_rejections_wait_for_the_upgrade_and_only_the_newest_are_kept() {
+fn e29_only_the_newest_rejections_are_kept() {
     simulate(async {
-        let mut world = World::new(|_| Some(Entities::builder().kind(stock())));
-        world.describe = Box::new(|_, builder| {
-            builder.versions(VersionRange {
-                newest: 6,
-                ..VersionRange::SPOKEN
-            })
-        });
-        world.start_all().await;
+        let world = World::with(|| Entities::builder().kind(stock())).await;
         world.reserve(MAX_REJECTED_MESSAGES as u64 + 1).await;
-        until(async || {
-            let failing = world
-                .client
-                .failing_messages(shard_of("figs"))
-                .await
-                .unwrap();
-            failing
-                .iter()
-                .any(|first| first.last_error.contains("upgraded"))
-        })
-        .await;
-        world.stop_all().await;
-        world.describe = Box::new(|_, builder| builder);
-        world.start_all().await;
         world.await_posts("figs", 1).await;
         let kept = world.rejected().await;
         assert_eq!(kept.len(), MAX_REJECTED_MESSAGES);

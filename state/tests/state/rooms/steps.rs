@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::{BoxError, GiveUp, Job, JobStatus, RetryPolicy};
 use futures_util::TryStreamExt;
@@ -537,29 +536,5 @@ fn steps_have_limits_of_their_own() {
         assert!(world.signal("payment", 1).await);
         // The next step is one too many, but the handler of that failure has room for its own.
         until(async || world.room().await.text.contains("at most 10000")).await;
-    });
-}
-
-#[test]
-fn steps_wait_until_all_nodes_know_them() {
-    simulate(async {
-        let mut world = World::new(|_| Some(rooms()));
-        let old = VersionRange {
-            newest: 5,
-            ..VersionRange::SPOKEN
-        };
-        world.describe = Box::new(move |n, builder| match n {
-            3 => builder.versions(old),
-            _ => builder,
-        });
-        world.start_all().await;
-        program(fulfil);
-        world.order().await;
-        let job = world.await_job(|job| job.failures > 0).await;
-        assert!(job.last_error.unwrap().contains("upgraded") && effects(0).await.is_empty());
-        world.describe = Box::new(|_, builder| builder);
-        world.stop(3).await;
-        world.start(3).await;
-        world.await_wait("payment").await;
     });
 }

@@ -4,10 +4,8 @@ mod lineage;
 mod snapshots;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use funk::versions::since;
 use funk::{Cluster, ShardId};
 
 use super::check::{for_operator, read, replacement};
@@ -19,22 +17,14 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::Gateway;
 use crate::shell::node::Node;
 use crate::shell::shards::Shards;
-use crate::store::batch::BackupSize;
 use crate::store::control::{Control, Row, START, Swap};
 use crate::store::{Change, StoreError};
-use crate::types::error::{Error, ErrorKind};
-use crate::wire::{BACKUP_TOO_NEW, Begin, Mark, Operation, Origin, encode};
+use crate::types::error::{Code, Error, ErrorKind};
+use crate::wire::{Begin, Mark, Operation, Origin, encode};
 
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// So many of the longest keys fit one entry of the log.
 const KEYS_PER_DELETION: usize = 512;
 const DELETIONS_PER_CALL: usize = 32;
-
-fn needs_confirmation() -> Error {
-    Error::invalid(
-        "the cluster has state, which the restore would replace; back it up, and confirm with --replace",
-    )
-}
 
 fn superseded() -> Error {
     Error::invalid("another operation has interrupted this restore; run it again")
@@ -82,18 +72,6 @@ impl Operations {
         shard: ShardId,
         operation: Operation,
     ) -> Result<Bytes, Error> {
-        if cluster.register().is_none()
-            && !matches!(
-                operation,
-                Operation::BeginBackup
-                    | Operation::ReadBackup { .. }
-                    | Operation::Lineage { prepares: false }
-            )
-        {
-            return Err(Error::invalid(
-                "some nodes run an older release, which would ignore this operation; finish the upgrade",
-            ));
-        }
         let random = cluster.environment().next_seed();
         let set_mode = |new: Mode| {
             self.custody.amend(move |record| {
@@ -153,17 +131,8 @@ impl Operations {
                 return Ok(encode(&self.read_backup(id, after, bytes).await?));
             }
             Operation::BeginRestore {
-                origin,
-                rows,
-                bytes,
-                replaces,
+                origin, replaces, ..
             } => {
-                let size = BackupSize {
-                    rows,
-                    bytes,
-                    file_bytes: None,
-                };
-                self.gateway.check_room(cluster, size).await?;
                 let begun = self.begin_restore(cluster, &origin, replaces, Begin::Always, random);
                 return Ok(encode(&begun.await?));
             }
@@ -211,9 +180,6 @@ impl Operations {
             Operation::ForgetReplica(node) => {
                 return Ok(encode(&self.gateway.forget_replica(cluster, &node).await?));
             }
-            Operation::RequireSections => {
-                return self.require_sections(cluster).await.map(|()| Bytes::new());
-            }
             Operation::Clear {
                 generation,
                 replaces,
@@ -227,7 +193,9 @@ impl Operations {
             Operation::FinishRestore { generation } => {
                 self.advance(generation, Mode::Loading, Mode::Active).await
             }
-            Operation::FinishSuspended(None) => return Ok(Bytes::new()),
+            Operation::RequireSections | Operation::FinishSuspended(None) => {
+                return Ok(Bytes::new());
+            }
             Operation::FinishSuspended(Some(generation)) => {
                 let mode = match mutated(Mutant::RestoreIgnoresSuspension) {
                     true => Mode::Active,
@@ -329,19 +297,6 @@ impl Operations {
         self.ask_store(self.custody.adopt(|_| {})).await.map(Some)
     }
 
-    /// Fails unless all nodes have protocol version 6. A cluster that has just been formed or upgraded needs a moment to switch.
-    async fn require_sections(&self, cluster: &Cluster) -> Result<(), Error> {
-        let environment = self.node.environment();
-        let begun = environment.now();
-        while cluster.cluster_version() < since::ENTITY_SECTIONS {
-            if environment.now().since(begun) >= SWITCH_TIMEOUT {
-                return Err(Error::invalid(BACKUP_TOO_NEW));
-            }
-            environment.sleep(SWITCH_TIMEOUT / 30).await;
-        }
-        Ok(())
-    }
-
     /// The catalog does not count, because a program declares its indexes as soon as it starts.
     async fn has_rows(&self, control: &dyn Control) -> Result<bool, Error> {
         let first = self.ask_store(control.positions(START, 2)).await?;
@@ -400,7 +355,7 @@ impl Operations {
         };
         if !replaces && (abandons_state || (!is_partial(&record) && self.has_rows(control).await?))
         {
-            return Err(needs_confirmation());
+            return Err(Error::coded(Code::NotEmpty));
         }
         let is_lossless = match remembered {
             Some(StoreId::Log) => self.log_of(origin).await?.is_some(),
@@ -457,7 +412,7 @@ impl Operations {
                 (Mode::Closing, _) if !replaces && self.has_rows(control).await? => {
                     self.advance(generation, Mode::Closing, Mode::Active)
                         .await?;
-                    return Err(needs_confirmation());
+                    return Err(Error::coded(Code::NotEmpty));
                 }
                 (Mode::Closing, _) => {
                     self.advance(generation, Mode::Closing, Mode::Clearing)

@@ -11,9 +11,9 @@ use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::{Backup, RESTORING};
 use crate::store::control::{Position, Row, SHARD, Snapshot};
-use crate::types::error::{Error, ErrorKind};
+use crate::types::error::{Code, Error, ErrorKind};
 use crate::types::limits::MAX_COMMIT_BYTES;
-use crate::wire::{Origin, SNAPSHOT_LOST};
+use crate::wire::Origin;
 
 /// Each holds a connection, or keeps the log store from reusing the space of replaced rows. A further one ends the one that was used longest ago.
 const MAX_BACKUPS: usize = 2;
@@ -83,7 +83,7 @@ impl Operations {
                 backup.used_at = self.node.environment().now();
                 (backup.snapshot.clone(), backup.pages.clone())
             });
-        let (mut snapshot, pages) = backup.ok_or_else(|| Error::invalid(SNAPSHOT_LOST))?;
+        let (mut snapshot, pages) = backup.ok_or_else(|| Error::coded(Code::SnapshotLost))?;
         if mutated(Mutant::BackupWithoutSnapshot) {
             snapshot = self
                 .ask_store(self.gateway.control()?.snapshot())

@@ -113,7 +113,6 @@ impl Steps<'_> {
         mut error: Option<StoredError>,
         plan: Option<Plan>,
     ) -> Result<bool, Error> {
-        self.writer.records.gateway.check_workflows()?;
         match plan {
             Some(_) => self.check_usable(attempt, step)?,
             // A step may be cut off just after its result was stored.

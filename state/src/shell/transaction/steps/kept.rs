@@ -72,7 +72,7 @@ impl Steps<'_> {
         {
             return Ok(());
         }
-        gateway.check_kept_jobs()?;
+        gateway.check_indexes()?;
         self.put(job, KEEP, text(""))
     }
 

@@ -1,6 +1,6 @@
 //! The changes of a job's name, id and map that need no read (rules W5 and E19).
 
-use super::{FEATURE, json};
+use super::json;
 use crate::format::steps::{RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row};
 use crate::format::tickets::{Ticket, TicketState};
 use crate::mutants::{Mutant, mutated};
@@ -28,9 +28,7 @@ impl Writer<'_> {
         }
         self.renew_job(job, None);
         if let Some(policy) = policy {
-            let checked = self.records.gateway.check_sections(FEATURE);
-            let row = checked.map(|()| json(&policy));
-            self.put(&map_of(job), RETRY.as_bytes(), Some(row));
+            self.put(&map_of(job), RETRY.as_bytes(), Some(Ok(json(&policy))));
         }
     }
 

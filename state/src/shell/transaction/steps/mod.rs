@@ -51,9 +51,6 @@ use crate::types::items::Items;
 use crate::types::limits::MAX_STEPS;
 use crate::types::retry::RetryPolicy;
 
-/// What needs all nodes to be upgraded.
-pub(crate) const FEATURE: &str = "steps, signals and retry policies";
-
 fn text(data: impl Into<Bytes>) -> State {
     State {
         version: BYTES_VERSION,
@@ -194,7 +191,6 @@ impl Steps<'_> {
     }
 
     fn check_current(&self, attempt: &Attempt) -> Result<(), Error> {
-        self.writer.records.gateway.check_sections(FEATURE)?;
         if self.id_of(&attempt.name) != Some(attempt.id) {
             let reason = "this attempt of the job has ended, or has begun to wait";
             return Err(Error::new(ErrorKind::Cancelled, reason));

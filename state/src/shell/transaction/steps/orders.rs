@@ -1,6 +1,6 @@
 //! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5 and W14).
 
-use super::{FEATURE, Steps, json, text};
+use super::{Steps, json, text};
 use crate::engine::jobs::lifecycle::{Action, Order, Phase};
 use crate::format::steps::{
     EXHAUSTED, FAILURE, KEEP, Mailbox, SHARED_MAP, Source, Successor, failure_row, mailbox_row,
@@ -50,7 +50,7 @@ impl Steps<'_> {
 
     async fn apply_change(&mut self, job: &str, change: JobChange) -> Result<(), Error> {
         let is_own = self.writer.is_run_by(job);
-        let mut phase = self.phase(job).await?;
+        let phase = self.phase(job).await?;
         let (order, policy) = match change {
             JobChange::Cancel if is_own => return self.end_own(job, phase).await,
             JobChange::Cancel => (Order::Cancel, None),
@@ -59,10 +59,6 @@ impl Steps<'_> {
             JobChange::Start(policy) if is_own => (Order::OwnStart, policy),
             JobChange::Start(policy) => (Order::Start, policy),
         };
-        // An older node would not start a successor.
-        if phase.on(order) == Action::QueueSuccessor && !self.writer.records.gateway.keeps_jobs() {
-            phase = Phase::Running;
-        }
         if (phase, phase.on(order)) == (Phase::Kept, Action::Replace) {
             let node = self.writer.records.node.name();
             tracing::warn!(%node, entity = %self.writer.key, job, "a job that has failed for good is started anew; its kept steps are discarded");
@@ -189,7 +185,7 @@ impl Steps<'_> {
 
     /// Rule W4: from now on the job's attempts go to the handler of its failure. Returns `false` if it has ended or failed already.
     pub(crate) async fn fail_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
-        self.writer.records.gateway.check_sections(FEATURE)?;
+        self.writer.records.gateway.check_rows()?;
         self.apply_queued().await?;
         let action = self.phase(job).await?.on(Order::Abort);
         if action != Action::Compensate {
@@ -201,10 +197,8 @@ impl Steps<'_> {
         } else {
             reason
         }));
-        if self.writer.records.gateway.has_workflows() {
-            self.keep_outcome(job, &failure_row(job), reason.clone())
-                .await?;
-        }
+        self.keep_outcome(job, &failure_row(job), reason.clone())
+            .await?;
         self.put(job, FAILURE, reason)?;
         self.writer.remove_tickets(job);
         self.writer.renew_job(job, None);

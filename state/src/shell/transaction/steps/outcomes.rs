@@ -31,7 +31,6 @@ impl Steps<'_> {
         attempt: &Attempt,
         result: State,
     ) -> Result<(), Error> {
-        self.writer.records.gateway.check_workflows()?;
         let job = &attempt.name;
         check_row(&result).map_err(|error| attempt.cannot_store(None, error))?;
         self.keep_outcome(job, &result_row(job), result).await

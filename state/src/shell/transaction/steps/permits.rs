@@ -46,7 +46,6 @@ impl Steps<'_> {
         let permits = knows_all_steps
             && attempt.failure.is_none()
             && self.id_of(job) == Some(attempt.id)
-            && records.gateway.keeps_jobs()
             && records.node.departure(self.owned).is_none()
             // For the next result, and for the row `unmarked`.
             && self.count_rows(job) + 2 <= MAX_STEPS

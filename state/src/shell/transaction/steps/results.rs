@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::permits::IdPrefix;
-use super::{FEATURE, Steps, json, parse};
+use super::{Steps, json, parse};
 use crate::format::record::State;
 use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
 use crate::mutants::{Mutant, mutated};
@@ -147,7 +147,6 @@ impl Steps<'_> {
         name: &str,
         result: State,
     ) -> Result<(), Error> {
-        self.writer.records.gateway.check_sections(FEATURE)?;
         attempt.check_unused(name)?;
         self.apply_queued().await?;
         let job = &attempt.name;
@@ -180,7 +179,6 @@ impl Steps<'_> {
         attempt: &Attempt,
         name: &str,
     ) -> Result<Option<String>, Error> {
-        self.writer.records.gateway.check_workflows()?;
         let job = &attempt.name;
         if self.get(job, &begun_row(name)).await?.is_none()
             && self.get(job, &step_row(name)).await?.is_none()

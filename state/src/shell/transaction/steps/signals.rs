@@ -1,6 +1,6 @@
 //! The signals and events that a job has yet to consume (rules W2, W9 and W16).
 
-use super::{FEATURE, Steps};
+use super::Steps;
 use crate::engine::jobs::lifecycle::{Phase, Recipient};
 use crate::format::record::State;
 use crate::format::steps::{Deadline, IDLE, IfUnread, Mailbox, Source, signal_row, wait_row};
@@ -48,11 +48,7 @@ impl Steps<'_> {
 
     /// Returns whether the signal or event is accepted.
     pub(crate) async fn signal(&mut self, job: &str, signal: Signal<State>) -> Result<bool, Error> {
-        let gateway = &self.writer.records.gateway;
-        match signal.source {
-            Source::Event(_) => gateway.check_workflows()?,
-            _ => gateway.check_sections(FEATURE)?,
-        }
+        self.writer.records.gateway.check_rows()?;
         check_name(signal.source.name())?;
         self.apply_queued().await?;
         let is_awaited = self.is_awaited(job, &signal.source).await?;
@@ -85,17 +81,9 @@ impl Steps<'_> {
         if !is_awaited && mutated(Mutant::EarlySignalLost) {
             return Ok(true);
         }
-        if self.writer.records.gateway.has_workflows() {
-            let mut mailbox = self.add_unread(job, mailbox, signal, is_awaited)?;
-            self.note_if_late(job, &source, &mut mailbox).await?;
-            self.put_mailbox(job, &mailbox)?;
-        } else {
-            // Older nodes look for a signal only among the job's own rows.
-            if !is_awaited {
-                self.check_room(job, false)?;
-            }
-            self.put(job, &signal_row(source.name()), signal.value)?;
-        }
+        let mut mailbox = self.add_unread(job, mailbox, signal, is_awaited)?;
+        self.note_if_late(job, &source, &mut mailbox).await?;
+        self.put_mailbox(job, &mailbox)?;
         self.writer.changes.edits.has_signal = true;
         // The job's present code may wait for more than the code that began the wait.
         let wakes = is_awaited || (is_first && !mutated(Mutant::NewSignalWakesNobody));

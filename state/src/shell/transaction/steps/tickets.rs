@@ -29,7 +29,7 @@ impl Steps<'_> {
             )));
         }
         limit.check()?;
-        self.writer.records.gateway.check_step_limits()
+        self.writer.records.gateway.check_indexes()
     }
 
     fn ticket(&self, job: &str, step: &str) -> Option<&Ticket> {

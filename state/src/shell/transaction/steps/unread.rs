@@ -30,7 +30,7 @@ impl Steps<'_> {
         self.apply_queued().await?;
         let (mut taken, has_more) = self.take(job, false, 1).await?;
         if has_more {
-            self.writer.records.gateway.check_kept_jobs()?;
+            self.writer.records.gateway.check_indexes()?;
             self.hand_back(job)?;
         }
         Ok(taken.pop())
@@ -43,7 +43,7 @@ impl Steps<'_> {
         includes_mailbox: bool,
         limit: usize,
     ) -> Result<(Vec<(String, State)>, bool), Error> {
-        self.writer.records.gateway.check_workflows()?;
+        self.writer.records.gateway.check_rows()?;
         let mailbox = self.view().mailbox(job).await?;
         let successors = self.successor(job).await?.and_then(|next| next.mailbox);
         let skipped = [&successors, if includes_mailbox { &None } else { &mailbox }];

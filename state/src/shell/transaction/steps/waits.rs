@@ -81,9 +81,6 @@ impl Steps<'_> {
                 wait.deadline.sources = check_race(sources).map(|()| sources.clone())?
             }
         }
-        if wait.is_race() {
-            self.writer.records.gateway.check_workflows()?;
-        }
         self.apply_queued().await?;
         self.check_usable(attempt, &wait.name)?;
         match attempt.read(|state| state.wait().cloned()) {

@@ -7,7 +7,6 @@ use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use funk::versions::VersionRange;
 use funk_state::backup::IfNotEmpty;
 use funk_state::feed::{Change, Changes, Event, FeedError, Gap, Handler, Page, Start, Value};
 use funk_state::internal::feed::{point_of, save, with_discovery};
@@ -292,24 +291,11 @@ fn h4_one_node_switches_the_feed_on_for_all_and_it_ends_without_that_node() {
 #[test]
 fn h4_a_feed_that_cannot_begin_says_why_and_stops_no_write() {
     simulate(async {
-        let mut old = World::new(|_| Some(fed()));
-        old.describe = Box::new(|_, builder| {
-            builder.versions(VersionRange {
-                oldest: 1,
-                newest: 6,
-            })
-        });
-        old.start_all().await;
         let tap = Tap::default();
-        let custom = World::with(move || fed().store(tap.clone())).await;
-        for (world, why) in [(old, "upgraded"), (custom, "custom store")] {
-            world.set_value("a", 1).await;
-            assert!(
-                await_reason(&world, world.home(), "feed")
-                    .await
-                    .contains(why)
-            );
-        }
+        let world = World::with(move || fed().store(tap.clone())).await;
+        world.set_value("a", 1).await;
+        let reason = await_reason(&world, world.home(), "feed").await;
+        assert!(reason.contains("custom store"), "{reason}");
     });
 }
 
