@@ -34,8 +34,7 @@ def run_branches(monkeypatch: pytest.MonkeyPatch, status: int, action: _attempt.
 
     monkeypatch.setattr(_wire, "_aperform", pause)
     monkeypatch.setattr(Attempt, "_run", respond)
-    session = Session("key", 1, f"http://127.0.0.1:1/f0000002{'0' * 24}")
-    session.has_workflows = True
+    session = Session("key", 1, "http://127.0.0.1:1/state")
     attempt = Attempt(session)
 
     async def gather() -> list[Any]:

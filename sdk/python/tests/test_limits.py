@@ -1,4 +1,4 @@
-"""Steps with a limit. The example in examples/python/mail also shows several nodes, faults, and an older proxy."""
+"""Steps with a limit. The example in examples/python/mail also shows several nodes and faults."""
 
 import math
 from datetime import timedelta

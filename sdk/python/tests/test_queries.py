@@ -5,12 +5,11 @@ import math
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from enum import Enum
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 
 import pytest
-from funk_cluster import FunkError, Kind, QueryError, Term, transaction
+from funk_cluster import FunkError, Kind, Term, transaction
 from funk_cluster._terms import encode
 from funk_cluster.testing import Cluster
 from hypothesis import given
@@ -142,7 +141,7 @@ def test_a_value_with_wrong_terms_is_not_stored(key: str, terms: Any) -> None:
         assert entity.get(int, None) is None
 
 
-def test_mistakes_are_rejected_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_mistakes_are_rejected_at_once() -> None:
     mistakes: list[tuple[Any, str]] = [({"equal": None}, "no term"), ({"term": "a"}, "no condition term"), ({"states": int}, "not a")]
     for arguments, problem in mistakes:
         with pytest.raises(TypeError, match=problem):
@@ -150,8 +149,3 @@ def test_mistakes_are_rejected_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path
     for kind, name, version, problem in [(tickets, "tag", 1, "already"), (tickets, "a", 0, "version"), (Kind("a"), "a", 1, "no model")]:
         with pytest.raises(ValueError, match=problem):
             kind.index(name, list, version=version)
-    # The secret URL of an older proxy.
-    (tmp_path / "url").write_text(f"http://127.0.0.1:1/{'0' * 32}")
-    monkeypatch.setenv("FUNK_STATE_URL_FILE", str(tmp_path / "url"))
-    with pytest.raises(QueryError, match="upgrade the proxy"):
-        tickets.keys_sync()

@@ -126,7 +126,7 @@ def test_routes_are_declared_through_routers_mounts_and_dependencies(app: FastAP
         "/v2/me key=header:x-user kind=user",
         "/v2/me/login key=none",
     ]
-    assert TestClient(app).post("/.funk", headers={"funk-caller": "routes", "via": "1.1 funk"}).status_code == 404
+    assert TestClient(app).post("/.funk", headers={"funk-caller": "client"}).status_code == 404
 
 
 @pytest.mark.parametrize("module", ["on_flask", pytest.param("on_django", marks=pytest.mark.long)])

@@ -7,7 +7,6 @@ from itertools import islice
 import httpx2
 import pytest
 from funk_cluster import transaction
-from funk_cluster._caller import caller_of
 from funk_cluster.testing import Cluster
 from websockets.sync.client import connect
 
@@ -49,19 +48,6 @@ def test_a_handler_of_messages_rejects_clients_on_any_path(server: Cluster, key:
 
 def test_the_message_as_a_dependency_rejects_clients(fastapi: Cluster, key: str) -> None:
     assert fastapi.post(f"/url/{key}/alias_of_inbox", json={"count": 1}).status_code == 403
-
-
-@pytest.mark.parametrize(
-    ("headers", "caller"),
-    [
-        ({"via": "1.1 cdn, 2 funk", "funk-caller": "message"}, "client"),
-        ({"funk-timer": "t"}, "timer"),
-        ({"funk-job": "j"}, "job"),
-        ({"via": "1.1 mesh"}, "message"),
-    ],
-)
-def test_callers_are_told_apart_behind_a_proxy_without_the_mark(headers: dict[str, str], caller: str) -> None:
-    assert caller_of(lambda name: headers.get(name, "")) == caller
 
 
 def test_a_read_stores_nothing(server: Cluster, key: str) -> None:

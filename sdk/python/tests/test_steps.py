@@ -1,13 +1,11 @@
 """Steps, waits, retries and timers that repeat, under each server."""
 
 import time
-from collections.abc import Callable
 from datetime import UTC, timedelta
 from itertools import islice
 
 import pytest
-from funk_cluster import FunkError, Job, Kind, check_cron_sync, transaction
-from funk_cluster._session import Session
+from funk_cluster import FunkError, Kind, check_cron_sync, transaction
 from funk_cluster.testing import Cluster
 from processes import AskRuns, Hold, Ticket, by_price, flows, tickets
 
@@ -159,32 +157,6 @@ def test_steps_that_the_job_has_cancelled_do_not_run_again(key: str) -> None:
     with transaction(key, kind=flows) as flow:
         flow.start_job("cancelling", attempts=1)
     assert flows.job_result_sync(key, "cancelling", timeout=50) == ["card", "hotel", "undo"]
-
-
-def store_a_ticket(job: Job) -> None:
-    job._session.kind = tickets
-    job.set(Ticket())
-    job.commit()
-
-
-@pytest.mark.parametrize(
-    "use",
-    [
-        lambda job: job.attempt,
-        lambda job: job.step("a", str),
-        lambda job: job.result("a"),
-        lambda job: job.sleep("a", 1),
-        lambda job: job.signal_job("task", "a", 1),
-        lambda job: job.start_job("task", attempts=2),
-        lambda job: job.set_repeating_timer("tick", every=1),
-        store_a_ticket,
-    ],
-)
-def test_an_older_proxy_is_named_before_anything_is_sent(use: Callable[[Job], object]) -> None:
-    session = Session("key", 1, f"http://127.0.0.1:1/{'0' * 32}")
-    session.kind, session.runner = flows, lambda steps: next(steps, None) and pytest.fail("it has made a request")
-    with pytest.raises(FunkError, match="upgrade the proxy"):
-        use(Job(session, "task"))
 
 
 @pytest.mark.usefixtures("outside")

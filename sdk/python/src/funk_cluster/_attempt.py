@@ -29,7 +29,7 @@ Action = Callable[[str], Any]
 
 NOT_STORED, WAITING, FAILED, TIMED_OUT, PENDING = 201, 202, 203, 204, 205
 MAX_RESULT_BYTES = 512 << 10
-# In seconds: how often a pending operation checks what nothing reports, such as its outcome behind a proxy without tries.
+# In seconds: how often a pending operation checks what nothing reports.
 POLL_INTERVAL = 0.1
 # For so long a wait in a task of its own keeps the attempt running, because another branch may be on its way to a step.
 BRANCH_TIME = 2
@@ -41,10 +41,6 @@ CUT_OFF_TIME = 10
 
 class NotYet(Exception):
     """With this an action asks to run again, although nothing has failed."""
-
-
-def needs_tries(feature: str) -> FunkError:
-    return FunkError(EXCUSED, f"{feature} needs `funk proxy` 0.1.4 or later on all nodes")
 
 
 def _check_in_race(lost: Future[None] | None) -> None:
@@ -67,7 +63,7 @@ class Attempt:
         # The version of the job in this program.
         self._version = version
         self._is_strict = bool(session.kind and session.kind._has_strict_jobs)
-        self._wants_permits = session.has_tries and not marks_steps
+        self._wants_permits = not marks_steps
         self._permit: Permit | None = None
         self._branches = Branches()
         # Guards the names of the steps and of the wait that have begun and not ended.
@@ -123,22 +119,10 @@ class Attempt:
             own.check_running()
         _check_in_race(lost)
 
-    def _check_separable(self, own: Session) -> None:
-        """Precedes the end of a transaction. A proxy without tries has only one, so this would also end those of other tries."""
-        if self._session.has_tries:
-            return
-        others = [other for other in self._session.tries.copy() if other is not own and other.is_locked]
-        if any(other.has_sent_writes for other in others) or (isinstance(own, Try) and own.has_lost_lock and own.has_changes()):
-            self._session.failure = needs_tries("reading and changing the entity in parallel steps")
-            self.abort(self._session.failure)
-        for other in others:
-            other.has_lost_lock = True
-
     async def _send(self, own: Session, steps: Steps[T]) -> T:
         """Runs steps that end the transaction of `own`."""
         async with self._branches.turn():
             with self._or_abort():
-                self._check_separable(own)
                 return await self._run(own, steps)
 
     async def _commit(self, method: str, path: str, body: bytes = b"", *, is_repeated: bool = False) -> Reply:
@@ -146,7 +130,6 @@ class Attempt:
         own = self._session.current
         async with self._branches.turn():
             try:
-                self._check_separable(own)
                 return await self._run(own, own.commit_with(operation(method, path, body), is_repeated=is_repeated))
             except Exception as error:
                 self._check_wanted()
@@ -156,7 +139,6 @@ class Attempt:
         own = self._session.current
         async with self._branches.turn():
             self._check_wanted()
-            self._check_separable(own)
             # This commit may cancel or replace the job.
             self._permit = None
             await self._run(own, own.end(how))
@@ -186,17 +168,8 @@ class Attempt:
             self._replay.add(page := await self._session.arun(self._session.read_outcomes()))
             has_more = page["more"]
 
-    def require_workflows(self) -> None:
-        if not self._session.has_workflows:
-            self.abort(FunkError(EXCUSED, "this needs `funk proxy` 0.1.3 or later on all nodes"))
-
-    def require_tries(self, feature: str) -> None:
-        if not self._session.has_tries:
-            self.abort(needs_tries(feature))
-
     @contextmanager
     def _opened(self) -> Iterator[None]:
-        self._session.require_current()
         self._check_wanted()
         _running.branch_of.set(self._session)
         if self.error:
@@ -218,7 +191,7 @@ class Attempt:
 
         def may_ask() -> bool:
             """Asking must not commit half of another branch's transaction."""
-            return not any(own.is_locked for own in [session.current, *(() if session.has_tries else session.tries)])
+            return not session.current.is_locked
 
         self._branches.notify(pending=1)
         try:
@@ -268,10 +241,6 @@ class Attempt:
                 if name in self._steps:
                     raise FunkError(500, f"the job runs the step {name!r} twice at once; give each its own name")
                 self._replay.check_unused("steps", name)
-                if options.policy:
-                    self.require_workflows()
-                if options.retry:
-                    self.require_tries("`retry`")
                 if options.limit:
                     self._check_may_queue(name)
                 self._steps.add(name)
@@ -284,7 +253,7 @@ class Attempt:
             except (Exception, asyncio.CancelledError) as error:
                 self._raised.pop(name, None)
                 self._raised[name] = error
-                if isinstance(error, asyncio.CancelledError) and self._session.has_workflows and name not in self._recorded:
+                if isinstance(error, asyncio.CancelledError) and name not in self._recorded:
                     self._session.cancellations.append(operation("PUT", f"{path}/error", store_error(CutOff(f"the step {name} was cancelled"))))
                 raise
             finally:
@@ -296,7 +265,6 @@ class Attempt:
             # An action that catches the error must not store a result without this step.
             outer.failure = FunkError(EXCUSED, f"the step {name!r} has a limit, and could deadlock inside the step {outer.name!r}; put the limit on the outer step")
             raise outer.failure
-        self.require_tries("`limit`")
 
     @asynccontextmanager
     async def _queued(self, name: str, path: str) -> AsyncIterator[None]:
@@ -333,7 +301,7 @@ class Attempt:
     async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes:
         """Tries the step until it has a result, or an error that the job gets."""
         session = self._session
-        begin = path + "?errors=true" * session.has_workflows + "&tries=true" * session.has_tries + (options.limit._query() if options.limit else "")
+        begin = f"{path}?errors=true&tries=true" + (options.limit._query() if options.limit else "")
         async with self._branches.turn():
             # Another branch may have had the turn when this step was called.
             if (data := self._take_replayed(name)) is not None:
@@ -386,7 +354,7 @@ class Attempt:
     def _shares_transaction(self) -> bool:
         """Whether the open transaction of the job's own code may have changes of the only running try."""
         session = self._session
-        return len(session.tries) == 1 and (session.is_used_without_context or not session.has_tries)
+        return len(session.tries) == 1 and session.is_used_without_context
 
     async def _finish(self, own: Try, data: bytes, lost: Future[None] | None) -> None:
         result = operation("PUT", f"/steps/{own.name}" + "?next=true" * self._wants_permits, data)
@@ -409,10 +377,6 @@ class Attempt:
         if session.is_unreadable(error):
             self.abort(error)
         own.drop()
-        if not session.has_tries:
-            await self._roll_back(own)
-        if not session.has_workflows:
-            raise error
         self._replay.stop()
         with self._or_abort():
             parameters = options.parameters_after(error, own.number)
@@ -496,7 +460,7 @@ class Attempt:
             self._permit = None
             self._replay.check_unused(resource, name)
             skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
-            path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true" if session.has_workflows else None}).removesuffix("?")
+            path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true"})
             if self._wait is not None:
                 advice = "use race() for the first of them, or wait for one after the other"
                 raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
@@ -518,7 +482,7 @@ class Attempt:
         except (asyncio.CancelledError, FunkError):
             # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
             self._replay.stop()
-            session.cancellations += [operation("DELETE", "/waits")] * session.has_workflows
+            session.cancellations.append(operation("DELETE", "/waits"))
             raise
         finally:
             self._wait = None
@@ -530,7 +494,6 @@ class Attempt:
 
     async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner. One that is a step has its result as `value`."""
-        self.require_workflows()
         # The race counts as open until its losers have ended. One that backs off could otherwise suspend the attempt.
         with self._opened():
             winner = await self._run_race(name, sources, steps, after)
@@ -609,7 +572,7 @@ class Attempt:
             self._branches.notify()
             # No running step may commit what the handler has left.
             async with self._branches.turn():
-                if session.tries and (session.is_used_without_context or not session.has_tries) and session.has_changes():
+                if session.tries and session.is_used_without_context and session.has_changes():
                     session.failure = FunkError(500, "the job has failed while a step shared its changes")
 
     async def _report(self, error: BaseException, may_give_up: bool) -> None:
@@ -624,11 +587,9 @@ class Attempt:
         if not (reason or self._is_strict) and (replayed := self._replayed_errors.intersection(unhandled)):
             advice = "classify the error inside the step, and set strict_jobs=True to find such differences in tests"
             logger.warning("a job of the kind %s ends with the stored error of the step %r, which it may have handled before; %s", session.kind_name, min(replayed), advice)
-        is_understood = session.has_tries if reason else session.has_workflows and not session.cancelled.is_set()
-        reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if is_understood]
+        reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if reason or not session.cancelled.is_set()]
         if reason:
-            is_kept = session.has_tries and isinstance(error, Unstorable)
-            reports.append(operation("POST", "/fail" + "?keep=true" * is_kept, reason.encode(errors="replace")))
+            reports.append(operation("POST", "/fail" + "?keep=true" * isinstance(error, Unstorable), reason.encode(errors="replace")))
         if reports:
             await session.arun(session.end("rollback"))
         for report in reports:

@@ -14,10 +14,7 @@ class Refused(FunkError):
 
 def caller_of(header: Callable[[str], str]) -> str:
     """`header` takes a name in lower case, and returns an empty string for a missing one."""
-    # A proxy before 0.1.2 sets no funk-caller, and passes on a client's. But every proxy adds itself to the Via of clients alone.
-    if any(hop.split()[1:2] == ["funk"] for hop in header("via").split(",")):
-        return "client"
-    return header("funk-caller") or next((name for name in ("timer", "job") if header(f"funk-{name}")), "message")
+    return header("funk-caller") or "client"
 
 
 def check_caller(caller: str, expected: Posted) -> None:

@@ -50,7 +50,7 @@ class LogTrimmed(FunkError):
 
 @dataclass
 class Reader:
-    """A position in a log. A proxy before 0.1.3 ignores the cursor, and reports neither a gap nor an end."""
+    """A position in a log."""
 
     after: str | None
     cursor: str

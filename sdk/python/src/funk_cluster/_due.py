@@ -18,7 +18,7 @@ class Due:
         # What the proxy has named, and has not asked again since.
         self.names: set[str] = set()
         # Whether the pending operations must poll instead.
-        self.is_closed = not session.has_tries
+        self.is_closed = False
         self._session, self._on_change = session, on_change
         self._lock = threading.Lock()
         self._request: Future[None] | None = None

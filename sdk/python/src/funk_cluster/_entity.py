@@ -143,7 +143,6 @@ class BaseEntity(View[V]):
     @property
     def attempt(self) -> int:
         """Counts the attempts of a timer, a message or a job from 1. A job counts anew after a wait or a new result. Elsewhere it is 1."""
-        self._session.require_current()
         return self._session.attempt
 
     @property
@@ -231,7 +230,6 @@ class BaseEntity(View[V]):
         """
         times = repetition(every, cron, zone)
         self._check_handler("timer", name)
-        self._session.require_current()
         self._session.write("PUT", new_name("timers", name) + query(times))
 
     def cancel_timer(self, name: str) -> None:
@@ -267,8 +265,6 @@ class BaseEntity(View[V]):
             if not self._session.kind:
                 raise TypeError("a job with `attempts` needs a Kind, and a handler that is registered with `.job`")
             self._session.kind._handler("job", name)
-        if policy:
-            self._session.require_current()
         self._session.write("PUT", new_name("jobs", name) + (query(policy) if policy else ""))
 
     def cancel_job(self, name: str) -> None:
@@ -302,7 +298,6 @@ class BaseEntity(View[V]):
     def _signal_job(self, job: str, name: str, value: object, *, is_event: bool = False) -> Steps[bool]:
         if value is None:
             raise TypeError("None stands for a timeout; send another value, such as True")
-        self._session.require_current()
         path = named("jobs", job) + new_name("events" if is_event else "signals", name)
         if (kind := self._session.kind) and kind._if_unread:
             path += f"?unread={kind._if_unread}"
@@ -310,7 +305,6 @@ class BaseEntity(View[V]):
         return bool(reply["status"] != 404)
 
     def _resume_job(self, name: str) -> Steps[bool]:
-        self._session.require_current()
         reply = yield from self._session.write_now("POST", named("jobs", name) + "/resume")
         return bool(reply["status"] != 404)
 

@@ -24,7 +24,7 @@ MAX_ITEM_BYTES = 6 << 10
 MAX_DEPTH = 6
 # The classes that are stored as their text, with what reads that.
 TEXTS: dict[str, Any] = {"Decimal": Decimal, "UUID": UUID, "date": date.fromisoformat, "datetime": datetime.fromisoformat}
-# An older SDK reads these two fields of an object as plain attributes.
+# Two fields of a stored object that are no attributes.
 DROPPED, RETRY_AFTER = "__dropped__", "__retry_after__"
 # Only in memory: marks an object that a strict kind has loaded.
 STRICT = "__strict__"

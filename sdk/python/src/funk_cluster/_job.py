@@ -73,11 +73,9 @@ class BaseJob(BaseEntity[V]):
         """
         if not isinstance(own := self._session, Try):
             raise RuntimeError("try_number exists only inside the action of a step")
-        self._attempt.require_tries("try_number")
         return own.number
 
     async def _keep_steps(self) -> None:
-        self._attempt.require_tries("keep_steps()")
         self._session.write("PUT", "/keep")
         await self._attempt.end("commit")
 
@@ -86,22 +84,17 @@ class BaseJob(BaseEntity[V]):
 
         It is a buffered write, so it is not awaited. What the job's handler returns is ignored.
         """
-        self._attempt.require_workflows()
         self._session.write("PUT", "/result", self._attempt.encode(self.name, type(value), value))
 
     def _result(self, step: str, model: Any, migrate: Migrate | None) -> Steps[Any]:
-        self._session.require_current()
         [data] = yield from self._session.read(named("steps", step))
         return None if data is None else self._attempt.decode(model, data, has_version=True, migrate=migrate)
 
     def _begun(self, step: str) -> Steps[str | None]:
-        self._attempt.require_workflows()
         [data] = yield from self._session.read(named("steps", step) + "/id")
         return None if data is None else data.decode()
 
     async def _wait(self, resource: str, name: str, model: Any, timeout: Duration | None) -> Any:
-        if resource == "events":
-            self._attempt.require_workflows()
         reply = await self._attempt.wait(resource, name, None if timeout is None else seconds(timeout))
         return None if reply["status"] == TIMED_OUT else self._attempt.decode(model, body_of(reply))
 

@@ -23,7 +23,6 @@ class OutsideSession(Session):
         self.is_nested = False
         self._entity = self.kind_name, key
         self._is_pipelined = is_pipelined
-        self._can_submit = False
         self._turn: Turn | None = None
 
     def _parameters(self, epoch: int | None) -> str:
@@ -48,9 +47,8 @@ class OutsideSession(Session):
             self._end_turn()
             raise
         self._url, self.epoch = begun["location"], int(begun["funk-epoch"])
-        self._can_submit = "funk-cursor" in begun
         if self.cursor == NEW_CURSOR:
-            self.cursor = begun.get("funk-cursor", NEW_CURSOR)
+            self.cursor = begun["funk-cursor"]
 
     def finish(self, has_succeeded: bool) -> Steps[None]:
         try:
@@ -96,7 +94,7 @@ class OutsideSession(Session):
             return
         if not self._url:
             yield from self.begin(self.epoch)
-        if self._can_submit and self._turn and (successor := self._turn.successor()):
+        if self._turn and (successor := self._turn.successor()):
             yield from self._submit(changes, successor)
         else:
             yield from super()._end(changes, "commit")

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._attempt import Attempt, needs_tries
+from ._attempt import Attempt
 from ._caller import caller_of
 from ._endpoints import endpoints_of
 from ._entity import AsyncEntity, Entity
@@ -151,8 +151,7 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
     version, marks_steps = kind._job_options(name)
     first_version = await _first_version(session, header("funk-job-version"), version)
     if not (handler := kind._on_job_failed if failure else own):
-        if session.has_tries:
-            session.write("PUT", "/keep?exhausted=true")
+        session.write("PUT", "/keep?exhausted=true")
         return
     if earlier := _attempts.get((kind.name, session.key, name)):
         with suppress(TimeoutError):
@@ -172,8 +171,6 @@ async def _first_version(session: Session, stored: str, version: int) -> int:
             raise newer_version("the job began under", int(stored), version)
         return int(stored)
     if version > 1:
-        if not session.has_tries:
-            raise needs_tries("the version of a job")
         await session.arun(session.declare_version(version))
     return version
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from ._wire import FunkError, Steps, T, current_secret_url, is_expired
+from ._wire import FunkError, Steps, T, required_secret_url, is_expired
 
 if TYPE_CHECKING:
     from ._session import Session
@@ -63,7 +63,7 @@ def from_here(request: Callable[[Callable[[], str]], Steps[T]]) -> Steps[T]:
             # The request may belong to a task that has outlived the session.
             if not is_expired(error):
                 raise
-    return (yield from request(current_secret_url))
+    return (yield from request(required_secret_url))
 
 
 def trace_headers() -> dict[str, str]:

@@ -95,10 +95,6 @@ class Session:
         self.is_websocket = False
         # Whether a job has begun a wait, which its response commits.
         self.is_waiting = False
-        # Whether the proxy stores the errors of steps, and has races.
-        self.has_workflows = False
-        # Whether the proxy gives each try of a step a transaction, and keeps failed jobs.
-        self.has_tries = False
         # The tries of a job's steps that are running.
         self.tries: set[Try] = set()
         # Whether the branches of a job share this URL. One that is cancelled must then not fail the others.
@@ -157,14 +153,10 @@ class Session:
         session = Session(unescape(header("funk-key")), int(header("funk-epoch")), header("funk-state"))
         session.caller = caller_of(header)
         session.headers, session.is_safe, session.traceparent = {}, method in SAFE_METHODS, header("traceparent") or None
-        if _wire.is_current(session._url):
-            session.kind_name = header("funk-kind") or DEFAULT_KIND
-            session.attempt = int(header("funk-attempt") or 1)
-            session.has_cause = session.caller in ("timer", "message", "call") or bool(method and header("idempotency-key"))
-            session.has_workflows = session.caller == "job" and bool(header("funk-steps"))
-            session.has_tries = session.has_workflows and bool(header("funk-tries"))
-            if session.caller == "timer" and header("funk-planned"):
-                session.planned_time = float(header("funk-planned"))
+        session.kind_name, session.attempt = header("funk-kind") or DEFAULT_KIND, int(header("funk-attempt") or 1)
+        session.has_cause = session.caller in ("timer", "message", "call") or bool(method and header("idempotency-key"))
+        if session.caller == "timer" and header("funk-planned"):
+            session.planned_time = float(header("funk-planned"))
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
         if value := header("funk-value"):
             session.is_locked = True
@@ -187,7 +179,7 @@ class Session:
 
     @property
     def can_call(self) -> bool:
-        return not self.failure and _wire.is_current(self._url)
+        return not self.failure and bool(self._url)
 
     @property
     def has_callbacks(self) -> bool:
@@ -230,14 +222,9 @@ class Session:
     def has_changes(self) -> bool:
         return bool(self._writes or self.has_sent_writes or (self._tracked and self._tracked.has_changed()))
 
-    def require_current(self) -> None:
-        """An older proxy would ignore the parameters that it does not know, or fail without saying why."""
-        _wire.require_current(self._url or _wire.secret_url())
-
     def bind(self, kind: Kind, key: object) -> None:
         """Fails unless the proxy has given the request the entity that its handler names."""
         if self.kind_name != kind.name:
-            _wire.require_current(self._url)
             raise FunkError(500, f"the handler expects the kind {kind.name}, not {self.kind_name}; run `funk routes` again, or add kind={kind.name} to its --route")
         if self.key != str(key):
             raise FunkError(500, f"the proxy has used another key than the handler of this {kind.name}; run `funk routes` again, or check {{key}} in its --route")
@@ -255,7 +242,7 @@ class Session:
         """For calls and waits, which are no part of the transaction. Through its own URL the proxy learns which lock the caller holds."""
         if self.is_waiting:
             raise Suspended
-        return _wire.require_current(self._url) if self._url and not self._is_closed else _wire.current_secret_url()
+        return self._url if self._url and not self._is_closed else _wire.required_secret_url()
 
     def check_may_wait(self) -> None:
         """Not in jobs, streams and WebSockets, where one task may wait while another has a transaction."""
@@ -290,8 +277,6 @@ class Session:
 
     def after_commit(self, function: Callable[[], object]) -> None:
         self._use()
-        if self.caller:
-            _wire.require_current(self._url)
         self._callbacks.append(Callback(function, may_block=not _wire.is_in_event_loop()))
 
     async def _run_callbacks(self) -> None:
@@ -353,7 +338,7 @@ class Session:
         writes = [] if is_snapshot else self._take_writes()
         self.is_locked |= not is_snapshot
         # Not in a stream, whose head may still be on its way to the proxy.
-        if writes and self._can_mark() and self.headers is not None and not self._is_pending:
+        if writes and self.headers is not None and not self._is_pending:
             writes, self._is_pending = [PENDING, *writes], True
         return (yield from self._call(writes + reads))
 
@@ -480,7 +465,7 @@ class Session:
         if callbacks:
             changes.append(operation("PUT", "/outcome"))
         # They may take several batches.
-        yield from self._call([PENDING, *changes, COMPLETE] if is_pending or (changes and self._can_mark()) else changes)
+        yield from self._call([PENDING, *changes, COMPLETE] if is_pending or (changes and self.caller) else changes)
         if callbacks:
             # Not awaited: middleware may hold the response back until the application returns.
             spawn(self._after_response(callbacks), self.loop)
@@ -519,9 +504,6 @@ class Session:
         del self.cancellations[: len(taken)]
         return taken
 
-    def _can_mark(self) -> bool:
-        return bool(self.caller) and _wire.is_current(self._url)
-
     def _take_writes(self) -> list[str]:
         writes, self._writes, self._buffered_bytes = self._writes, [], 0
         self.has_sent_writes |= bool(writes)
@@ -544,7 +526,6 @@ class Session:
         """The path and the body for each index. They come from the value as it reads back, which is all that a later build has."""
         if not (self.kind and self.kind._indexes):
             return []
-        self.require_current()
         value = load(self.kind.model, dump(self.kind.model, value))
         model, stored = self.kind.model, self._stored
         old = (lambda: load(model, self.schema.read(model, stored))) if isinstance(stored, bytes) else None

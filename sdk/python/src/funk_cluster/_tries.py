@@ -32,8 +32,6 @@ class Try(Session):
         self.id, _, number = begun.decode().partition(" ")
         self.number = int(number or 1)
         self.has_ended = self.has_result = False
-        # Whether another branch has released its lock. Only a proxy without tries leaves that to the SDK.
-        self.has_lost_lock = False
 
     @property
     def current(self) -> Session:
@@ -158,10 +156,5 @@ class Try(Session):
         self.check_running()
         super()._check()
 
-    def _note_end(self) -> None:
-        super()._note_end()
-        self.has_lost_lock = False
-
     def _post(self, batch: str) -> Steps[Any]:
-        headers = {"funk-step": self.id} if self.has_tries else {}
-        return (yield from exchange(Request("POST", f"{self._url}/batch", batch.encode(), headers))).json()
+        return (yield from exchange(Request("POST", f"{self._url}/batch", batch.encode(), {"funk-step": self.id}))).json()

@@ -148,22 +148,11 @@ def secret_url() -> str:
         raise FunkError(503, text) from error
 
 
-def current_secret_url() -> str:
+def required_secret_url() -> str:
     # Not 503, which is retried.
     if "FUNK_STATE_URL_FILE" not in os.environ:
         raise FunkError(500, "this needs FUNK_STATE_URL_FILE, which `funk dev` sets; in a test, use the fixture `funk`")
-    return require_current(secret_url())
-
-
-def is_current(url: str) -> bool:
-    """Whether the proxy has version 2 of the protocol. An older one would pass on a client's header that said so, but never its URL."""
-    return url.rpartition("/")[2].startswith("f0000002")
-
-
-def require_current(url: str) -> str:
-    if not is_current(url):
-        raise FunkError(500, "this needs `funk proxy` 0.1.2 or later; upgrade the proxy before the program")
-    return url
+    return secret_url()
 
 
 def post(url: str, content: str = "") -> Steps[Response]:

@@ -6,7 +6,7 @@ from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from . import _own_proxy, _posted, _readers, _running, _wire
+from . import _own_proxy, _posted, _readers, _running
 from ._caller import Refused
 from ._entity import Entity
 from ._kind import Kind, by_name
@@ -110,7 +110,7 @@ def _read_body(environ: WSGIEnvironment) -> bytes:
 
 async def _handle(session: Session, header: Callable[[str], str], body: bytes) -> _posted.Reply:
     work = _posted.handle(session, header, body)
-    if session.caller != "job" or not _wire.is_current(header("funk-state")):
+    if session.caller != "job":
         return await work
     # WSGI does not report a closed connection, but the job's URL ends with it.
     return await until_stopped(work, session.ended(), session.stop) or _posted.STOPPED
