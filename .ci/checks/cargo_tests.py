@@ -8,8 +8,8 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from .commands import expect
-from .project import ROOT, files
+from suites.commands import expect
+from suites.project import ROOT, files
 from .runner import workspace
 
 # An ignored test, with its reason and its name.

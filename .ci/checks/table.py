@@ -18,10 +18,10 @@ SIMULATOR = ("funk-sim-tests",)
 LIBRARIES = ("funk-cluster", "funk-proxy", "funk-sim")
 TOOLS_OF_TESTS = ("ip", "nft", "chromium", "node", "postgresql", "pgbouncer")
 
-PYTHON_SDK = ("sdk/python", ".ci/checks/sdks")
-TYPESCRIPT_SDK = ("sdk/typescript", ".ci/checks/sdks")
-PROGRAMS = ".ci/checks/programs"
-JOB_MODEL = ".ci/checks/jobs"
+PYTHON_SDK = ("sdk/python", "testing/suites/sdks")
+TYPESCRIPT_SDK = ("sdk/typescript", "testing/suites/sdks")
+PROGRAMS = "testing/suites/programs"
+JOB_MODEL = "testing/suites/jobs"
 RUST_INTERPRETER = "cluster/examples/generated_jobs"
 MANUAL = ("docs", "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 EXAMPLES_BEHIND_THE_PROXY = ("examples/javascript/carts.mjs", "examples/python/counters.py", "examples/python/rooms.py")
@@ -199,31 +199,31 @@ GATE = [
         "mutant-table",
         "every deliberate fault names a check that catches it",
         ".ci/tool mutants --check-table",
-        load=Load.PROCESSOR, paths=(".ci/mutants.txt", ".ci/checks/mutants.py"), scans=("*/mutants.rs",), job="lints",
+        load=Load.PROCESSOR, paths=(".ci/mutants.txt", "testing/suites/mutants.py"), scans=("*/mutants.rs",), job="lints",
     ),
     gate(
         "features",
         "all packages select the same features, so they share one build",
         ".ci/tool features",
-        load=Load.PROCESSOR, paths=(".ci/checks/features.py",), scans=("*Cargo.*",), job="lints",
+        load=Load.PROCESSOR, paths=("testing/suites/features.py",), scans=("*Cargo.*",), job="lints",
     ),
     gate(
         "runner",
         "the tests of this table, and of the selection and scheduling of checks",
         ".ci/tool runner.tests",
-        load=Load.PROCESSOR, scans=("*.rs", ".ci/*", ".github/*"), job="lints",
+        load=Load.PROCESSOR, scans=("*.rs", ".ci/*", "testing/suites/*", ".github/*"), job="lints",
     ),
     gate(
         "python-lints",
         "ruff and mypy for the scripts",
         ".ci/tool lint python",
-        load=Load.PROCESSOR, paths=(".ci/checks/linters",), scans=("*.py", "*pyproject.toml", "*ruff.toml", ".ci/book"), job="lints",
+        load=Load.PROCESSOR, paths=("testing/suites/linters",), scans=("*.py", "*pyproject.toml", "*ruff.toml", ".ci/book"), job="lints",
     ),
     gate(
         "javascript-lints",
         "ESLint and tsc",
         ".ci/tool lint javascript",
-        load=Load.PROCESSOR, paths=(".ci/checks/linters", "sdk/typescript"), scans=("*.js", "*.[cm]js", "*.ts", "*.cts"),
+        load=Load.PROCESSOR, paths=("testing/suites/linters", "sdk/typescript"), scans=("*.js", "*.[cm]js", "*.ts", "*.cts"),
         tools=("node",), job="lints",
     ),
     gate(
@@ -243,7 +243,7 @@ GATE = [
         "the site, with the references of the crates and of both SDKs, and its links",
         ".ci/book build",
         load=Load.PROCESSOR, after=("rustdoc",), uses=(*PROGRAM, *LIBRARIES), tools=("node", "mdbook"), job="lints",
-        paths=(*MANUAL, *PYTHON_SDK, *TYPESCRIPT_SDK, ".ci/book", ".ci/checks/site", ".ci/checks/linters"), scans=("*.md",),
+        paths=(*MANUAL, *PYTHON_SDK, *TYPESCRIPT_SDK, ".ci/book", "testing/suites/site", "testing/suites/linters"), scans=("*.md",),
     ),
 ]
 
@@ -307,7 +307,7 @@ FULL = [
         "the site in Chromium: search, tabs, navigation and the references; the documentation of the crates that are not published",
         f""".ci/book rustdoc build browser
         {RUSTDOC}""",
-        load=Load.CLOCK, paths=(*MANUAL, ".ci/checks/site"), tests=TESTED, tools=("chromium", "node", "mdbook"),
+        load=Load.CLOCK, paths=(*MANUAL, "testing/suites/site"), tests=TESTED, tools=("chromium", "node", "mdbook"),
     ),
     full(
         "getting-started",
@@ -323,7 +323,7 @@ FULL = [
         .ci/tool sdks.python "$funk" pods
         .ci/tool sdks.typescript "$funk" pods""",
         load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("systemd-analyze", "ip", "node", "postgresql"), needs_root=True,
-        paths=("deploy", ".ci/checks/deploy.py", PROGRAMS, *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/shop", "examples/typescript"),
+        paths=("deploy", "testing/suites/deploy.py", PROGRAMS, *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/shop", "examples/typescript"),
     ),
     full(
         "total-loss",
@@ -337,7 +337,7 @@ FULL = [
         "the alerts' test cases; every query of the dashboard and the alerts finds data in a real Prometheus",
         '.ci/tool monitoring "$funk"',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("prometheus", "promtool"),
-        paths=("docs/operating/monitoring", "docs/operating/health.md", ".ci/checks/monitoring.py"),
+        paths=("docs/operating/monitoring", "docs/operating/health.md", "testing/suites/monitoring.py"),
     ),
     full(
         "demo",
@@ -428,19 +428,19 @@ FULL = [
         .ci/tool step_limits typescript "$optimised"
         .ci/tool step_limits rust "$examples/mail" """,
         load=Load.IDLE, after=("build", "optimised"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
-        paths=(".ci/checks/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
+        paths=("testing/suites/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
     ),
     full(
         "console",
         "the console in Chromium, against a cluster with TLS: failed jobs are resumed; its guards, markup in every field, and an outage",
         '.ci/tool console "$funk"',
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, ".ci/checks/console"), tools=("chromium", "node"),
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, "testing/suites/console"), tools=("chromium", "node"),
     ),
     full(
         "console-speed",
         "with a million entities and 100,000 waiting jobs, each view of the console appears within a second, and costs less than 1 % of a core",
         '.ci/tool console.benchmark "$optimised"',
-        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/console",), tools=("chromium", "node"),
+        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=("testing/suites/console",), tools=("chromium", "node"),
     ),
     full(
         "job-faults",
@@ -572,7 +572,7 @@ FULL = [
         "the default store is filled, and a node is replaced under writes while the leader is killed; checks on small disks",
         """.ci/tool store "$optimised"
         .ci/tool store "$optimised" --small-disks""",
-        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/store",), tools=("ip", "tc"), needs_root=True,
+        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=("testing/suites/store",), tools=("ip", "tc"), needs_root=True,
     ),
     full(
         "partitions",
@@ -584,7 +584,7 @@ FULL = [
         faulty=$CARGO_TARGET_DIR/mutants/debug/funk
         .ci/tool partitions "$faulty" --fault responds-before-commit --store log --only one-way-cut two-way-cut cut-from-members
         .ci/tool partitions "$faulty" --fault receipts-ignored --store postgresql --only kill-leader""",
-        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=(".ci/checks/partitions", *PYTHON_SDK, ".ci/rustc-with-mutants"),
+        load=Load.IDLE, after=("optimised",), uses=PROGRAM, paths=("testing/suites/partitions", *PYTHON_SDK, ".ci/rustc-with-mutants"),
         tools=("ip", "nft", "tc", "postgresql"), needs_root=True,
     ),
     full(
@@ -592,13 +592,13 @@ FULL = [
         "on default settings, pauses and kills fail no request, an overloaded program keeps serving, and background work and requests share a node",
         """cargo build --quiet --profile dist --locked --package funk-cli --package funk-benches
         .ci/tool load "$CARGO_TARGET_DIR/dist/funk" --benches "$CARGO_TARGET_DIR/dist/benches" """,
-        load=Load.IDLE, uses=(*PROGRAM, "funk-benches"), paths=(".ci/checks/load", *TYPESCRIPT_SDK), tools=("node", "postgresql"),
+        load=Load.IDLE, uses=(*PROGRAM, "funk-benches"), paths=("testing/suites/load", *TYPESCRIPT_SDK), tools=("node", "postgresql"),
     ),
     full(
         "mutants",
         "every deliberate fault is caught, and the ordinary programs contain none",
         '.ci/tool mutants --absent-from "$funk" --absent-from "$sim"',
-        load=Load.IDLE, after=("build",), tests=TESTED, paths=(".ci/mutants.txt", ".ci/checks/mutants.py", ".ci/rustc-with-mutants"),
+        load=Load.IDLE, after=("build",), tests=TESTED, paths=(".ci/mutants.txt", "testing/suites/mutants.py", ".ci/rustc-with-mutants"),
         tools=TOOLS_OF_TESTS, needs_root=True,
     ),
     full(
@@ -609,26 +609,26 @@ FULL = [
         trap 'rm -rf "$folder"' EXIT
         .ci/tool release.sdks "$optimised" https://example.org/funk "$folder" """,
         load=Load.IDLE, after=("optimised",), tests=TESTED, tools=("node", "curl"),
-        paths=(".ci/checks/release", "histogram", "sdk", "README.md", "docs/learning"),
+        paths=("testing/suites/release", "sdk", "README.md", "docs/learning"),
     ),
     full(
         "newest",
         "an outside project with the newest dependencies runs the tutorial's simulations and the tests of false passes",
         ".ci/tool release.newest",
-        load=Load.PROCESSOR, tests=("funk-cluster",), paths=(".ci/checks/release", "docs/learning/tutorial.md"),
+        load=Load.PROCESSOR, tests=("funk-cluster",), paths=("testing/suites/release", "docs/learning/tutorial.md"),
     ),
     full(
         "platforms",
         "`cargo check` of the program for macOS; three proxies for Linux on Arm keep their state through kills, under QEMU",
         ".ci/tool platforms",
-        load=Load.IDLE, uses=PROGRAM, paths=(".ci/checks/platforms.py", PROGRAMS), tools=("aarch64-linux-gnu-gcc", "qemu-aarch64"),
+        load=Load.IDLE, uses=PROGRAM, paths=("testing/suites/platforms.py", PROGRAMS), tools=("aarch64-linux-gnu-gcc", "qemu-aarch64"),
     ),
     full(
         "released-manual",
         "the programs of the last release's manual build and run on this tree, after the changelog's upgrade steps and nothing else",
         '.ci/tool released_manual "$funk"',
         load=Load.CLOCK, after=("build",), uses=(*PROGRAM, *LIBRARIES), tools=("node",),
-        paths=(".ci/checks/released_manual", "CHANGELOG.md", *PYTHON_SDK, *TYPESCRIPT_SDK),
+        paths=("testing/suites/released_manual", "CHANGELOG.md", *PYTHON_SDK, *TYPESCRIPT_SDK),
     ),
     full(
         "fuzz",

@@ -1,4 +1,4 @@
-//! The `App` that `.ci/full load` measures. `.ci/checks/load/background.mjs` is the same program for the proxy.
+//! The `App` that `.ci/full load` measures. `testing/suites/load/background.mjs` is the same program for the proxy.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parents[1] / ".ci"))
+sys.path.insert(0, str(HERE.parents[1] / "testing"))
 
-from checks.client import Response, request  # noqa: E402
-from checks.cluster import Cluster  # noqa: E402
-from checks.commands import Failed, expect, output  # noqa: E402
-from checks.namespaces import isolate  # noqa: E402
-from checks.postgresql import start_postgresql  # noqa: E402
-from checks.processes import Command, Processes, until  # noqa: E402
-from checks.project import ROOT, TARGET  # noqa: E402
-from checks.tools import node_packages, python_packages  # noqa: E402
+from suites.client import Response, request  # noqa: E402
+from suites.cluster import Cluster  # noqa: E402
+from suites.commands import Failed, expect, output  # noqa: E402
+from suites.namespaces import isolate  # noqa: E402
+from suites.postgresql import start_postgresql  # noqa: E402
+from suites.processes import Command, Processes, until  # noqa: E402
+from suites.project import ROOT, TARGET  # noqa: E402
+from suites.tools import node_packages, python_packages  # noqa: E402
 
 __all__ = ["Cluster", "Command", "Failed", "System", "node", "python", "running_dbos", "running_funk", "running_restate", "until"]
 

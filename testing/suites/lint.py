@@ -11,10 +11,10 @@ from pathlib import Path
 
 from .arguments import add_parts, parser_of
 from .commands import Argument, attempt, expect, output
-from .project import CHECKS, ROOT, TARGET, files
+from .project import SUITES, ROOT, TARGET, files
 from .tools import node_packages, python_packages
 
-SETTINGS = CHECKS / "linters"
+SETTINGS = SUITES / "linters"
 TOOLS = TARGET / "linters"
 NODE = TOOLS / "node"
 # `sdks.python` checks the types of these against their real dependencies.
@@ -47,11 +47,11 @@ def lint_python() -> None:
     scripts = output("git", "grep", "--untracked", "-I", "--files-with-matches", "^#!/usr/bin/env python", cwd=ROOT).splitlines()
     names = sorted({*files("*.py"), *scripts})
     run_linter(programs / "ruff", "check", "--quiet", "--no-cache", *names)
-    # Files in different folders may have the same name, so mypy gets one folder at a time. All of .ci/ is one package with its entry points.
+    # Files in different folders may have the same name, so mypy gets one folder at a time. The suites and .ci/ are checked together.
     folders: dict[Path, list[str]] = defaultdict(list)
     for name in names:
         if not name.startswith(TYPED_ELSEWHERE):
-            folders[Path(".ci") if name.startswith(".ci/") else Path(name).parent].append(name)
+            folders[Path(".ci") if name.startswith((".ci/", "testing/suites/")) else Path(name).parent].append(name)
     for group in folders.values():
         run_linter(programs / "mypy", "--config-file", SETTINGS / "mypy.ini", "--cache-dir", TOOLS / "mypy", *group)
 

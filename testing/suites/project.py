@@ -8,8 +8,10 @@ from pathlib import Path
 
 from .commands import Failed, output, succeeds
 
-CHECKS = Path(__file__).resolve().parent
-ROOT = CHECKS.parents[1]
+SUITES = Path(__file__).resolve().parent
+ROOT = SUITES.parents[1]
+# The packages whose modules `.ci/tool` runs.
+PACKAGES = (SUITES, ROOT / ".ci/checks")
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
 # The command that runs a module of this package in another process.
 TOOL = (sys.executable, str(ROOT / ".ci/tool"))

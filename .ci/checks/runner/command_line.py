@@ -10,10 +10,10 @@ import textwrap
 from collections.abc import Sequence
 
 from ..cargo_tests import skipped_requirements
-from ..commands import expect
-from ..project import ROOT, TARGET
+from suites.commands import expect
+from suites.project import ROOT, TARGET
 from ..table import FULL_VARIABLES, TABLE
-from ..tools import locked
+from suites.tools import locked
 from . import report, selection, workspace
 from .check import Check, Load, Tier
 from .execution import Result, Run, Verdict, capacities

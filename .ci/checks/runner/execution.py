@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from ..project import ROOT
-from ..tools import provide
+from suites.project import ROOT
+from suites.tools import provide
 from .check import Check, Load
 from .selection import Task
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from ..commands import expect, output, succeeds
+from suites.commands import expect, output, succeeds
 from . import modules, workspace
 from .check import Check
 

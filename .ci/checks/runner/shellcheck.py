@@ -3,7 +3,7 @@
 import tempfile
 from pathlib import Path
 
-from ..commands import run
+from suites.commands import run
 from ..table import TABLE
 from .command_line import variables
 from .selection import Task

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from os.path import relpath
 from pathlib import Path
 
-from ..commands import output
-from ..project import ROOT
+from suites.commands import output
+from suites.project import ROOT
 
 # No other package depends on these folders of a package.
 PRIVATE_FOLDERS = ("tests", "examples", "benches")

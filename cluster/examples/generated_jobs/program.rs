@@ -1,4 +1,4 @@
-//! The programs of jobs, as `.ci/checks/jobs/scenario.py` describes them.
+//! The programs of jobs, as `testing/suites/jobs/scenario.py` describes them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What outlasts the crashes of nodes: the programs, and the events of `.ci/checks/jobs/history.py`.
+//! What outlasts the crashes of nodes: the programs, and the events of `testing/suites/jobs/history.py`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

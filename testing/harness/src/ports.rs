@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Below the ports that systems give to clients, so nobody takes a node's port while it is down. `funk dev` uses ports below 12,000,
-/// and the checks in `.ci/` use those from 20,000 on.
+/// and the suites in Python use those from 20,000 on.
 const PORTS: Range<u16> = 12_050..20_000;
 /// A program claims this many ports at a time, by binding the first of them.
 const BLOCK_SIZE: u16 = 50;

@@ -11,7 +11,7 @@ from ..cluster import Cluster, Node
 from ..commands import Argument, output, run
 from ..jobs.proxies import software
 from ..processes import TIMEOUT, Command
-from ..project import CHECKS, ROOT, TARGET
+from ..project import SUITES, ROOT, TARGET
 from ..tools import node_packages, provide
 
 HERE = Path(__file__).parent
@@ -39,7 +39,7 @@ class Shop(Cluster):
     def browse(self, script: str, **settings: object) -> None:
         """Runs a script of this folder. browser.mjs gives it the settings."""
         provide("chromium")
-        node_packages(CHECKS / "site", BROWSER)
+        node_packages(SUITES / "site", BROWSER)
         # Node looks for packages beside the script.
         for name in ("browser.mjs", script):
             shutil.copy(HERE / name, BROWSER)

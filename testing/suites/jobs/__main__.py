@@ -1,7 +1,7 @@
 """Runs generated jobs through the interpreter of one language, and checks their histories against the model.
 
 PROGRAM is `funk` for the SDKs, and the example `generated_jobs` for Rust. The pinned scenarios run first. A scenario that fails is shrunk, and
-printed as a line for .ci/checks/jobs/pinned.jsonl. FUNK_FIRST_SEED chooses the first seed (default: 0).
+printed as a line for testing/suites/jobs/pinned.jsonl. FUNK_FIRST_SEED chooses the first seed (default: 0).
 """
 
 import argparse

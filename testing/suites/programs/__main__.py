@@ -8,14 +8,14 @@ import shutil
 import sys
 from pathlib import Path
 
-from ..project import CHECKS, TARGET, TOOL
+from ..project import SUITES, TARGET, TOOL
 from ..tools import node_packages, provide, python_packages
 
 
 def main() -> None:
     if len(sys.argv) < 2 or not (Path(sys.argv[1]).is_file() and os.access(sys.argv[1], os.X_OK)):
         sys.exit(__doc__)
-    source, tools = CHECKS / "programs", TARGET / "programs"
+    source, tools = SUITES / "programs", TARGET / "programs"
     provide("nginx")
     python = python_packages(source, tools / "python") / "python"
     node_packages(source, tools / "node")

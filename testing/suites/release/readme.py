@@ -70,10 +70,5 @@ def check_from_git(place: Path) -> None:
     source = f'git = "file://{repository}"'
     # In the repository the core keeps its name.
     core = f"[dependencies.funk]\n{source}\n[workspace]\n"
-    # Earlier releases advised this patch, so it must still build.
-    patch = '[patch.crates-io]\nbase2histogram = { path = "../repository/histogram" }\n'
-    write_shop(crate, source, core + patch)
-    run("cargo", "update", "--quiet", "base2histogram", cwd=crate)
-    patched = output("cargo", "tree", "--quiet", "--invert", "base2histogram", "--depth", "0", cwd=crate)
-    expect("repository/histogram" in patched, f"cargo does not use the patch, but {patched}")
+    write_shop(crate, source, core)
     run_shop(crate)

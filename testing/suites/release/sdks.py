@@ -10,7 +10,7 @@ from pathlib import Path
 from ..arguments import absolute, parser_of, require_program
 from ..commands import expect, output, run
 from ..folders import scratch_folder, write_files
-from ..project import CHECKS, TOOL
+from ..project import SUITES, TOOL
 from ..site.blocks import block_beginning
 from . import registry
 from .stage import stage
@@ -67,7 +67,7 @@ def try_npm_packages(program: Path, sdk: Path, packages: Path, project: Path) ->
     run("npm", "install", "express@5", cwd=project)
     install_from_local_npm(packages, project)
     expect_installed(program, project, "node_modules/funk-cluster-*/funk")
-    run("node", CHECKS / "release/installed.test.mjs", cwd=project)
+    run("node", SUITES / "release/installed.test.mjs", cwd=project)
     run_counter(project, "node_modules/.bin/funk", "node", "counter.mjs")
 
 

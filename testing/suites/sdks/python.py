@@ -3,7 +3,7 @@
   install      only installs the packages
   types        the types and the planted mistakes, with mypy and pyright
   tests        FastAPI, Flask and Django behind the real proxy, and LangGraph's conformance suite
-  workflows    the scenarios of .ci/checks/programs/workflow_scenarios.py, with a crash at each commit
+  workflows    the scenarios of testing/suites/programs/workflow_scenarios.py, with a crash at each commit
   quickstart   builds the wheel, and follows docs/learning/python.md in a clean project, up to its chaos run
   examples     that chaos run, also with a counter in memory; the examples under chaos (shop, room and search on both stores);
                200 turns of LangGraph

@@ -3,7 +3,7 @@
   install      only installs the packages
   types        the types against Express, Hono and Fastify, and the planted type mistakes
   tests        the SDK alone, and behind the real proxy
-  workflows    the scenarios of .ci/checks/programs/workflow_scenarios.py, with a crash at each commit
+  workflows    the scenarios of testing/suites/programs/workflow_scenarios.py, with a crash at each commit
   quickstart   builds the npm packages, or takes those in the folder $PACKAGES, and follows docs/learning/typescript.md in a clean project,
                up to its chaos run
   examples     the same with that run, also with a counter in memory; the Hocuspocus example, the shop and the room under chaos,

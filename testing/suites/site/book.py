@@ -16,12 +16,12 @@ from .. import lint
 from ..arguments import add_parts, parser_of
 from ..commands import attempt, expect, output, run
 from ..folders import remove
-from ..project import CHECKS, ROOT, TARGET
+from ..project import SUITES, ROOT, TARGET
 from ..sdks import python
 from ..tools import node_packages, provide
 from . import links, pages
 
-HERE = CHECKS / "site"
+HERE = SUITES / "site"
 BOOK = TARGET / "book"
 SITE = BOOK / "site"
 RUSTDOC = TARGET / "doc"

@@ -5,8 +5,8 @@ import unittest
 from dataclasses import replace
 from pathlib import Path
 
-from ...commands import Failed, output
-from ...project import files
+from suites.commands import Failed, output
+from suites.project import files
 from ...table import TABLE
 from .. import selection
 from ..check import Tier
@@ -26,9 +26,9 @@ APP = f"{PROGRAM} rust-workflows rust-model tutorial-seeds"
 EXPECTED = {
     ".cargo/config.toml": EVERYTHING,
     ".ci/checks/table.py": EVERYTHING,
-    ".ci/checks/cluster.py": EVERYTHING,
-    ".ci/checks/load/rows.py": "links runner python-lints",
-    ".ci/checks/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model",
+    "testing/suites/cluster.py": EVERYTHING,
+    "testing/suites/load/rows.py": "links runner python-lints",
+    "testing/suites/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model",
     ".ci/mutants.txt": "links runner mutant-table",
     ".github/workflows/ci.yml": "links runner",
     "Cargo.lock": EVERYTHING,
@@ -52,7 +52,6 @@ EXPECTED = {
     "examples/python/counters.py": "links python-lints python-types proxied-examples",
     "examples/typescript/shop.ts": "links javascript-lints",
     "fuzz/src/lib.rs": RUST,
-    "histogram/src/lib.rs": "links format runner",
     "history/src/lib.rs": f"{APP} {SEEDS}",
     "http/src/lib.rs": f"{APP} {SEEDS}",
     "proxy/src/lib.rs": f"{PROGRAM} layers",
@@ -92,7 +91,7 @@ class Selection(unittest.TestCase):
             self.assertIn("funk-core-tests", tested_packages(file))
 
     def test_a_module_selects_the_checks_that_import_it(self) -> None:
-        names = {task.check.name for task in selection.affected(TABLE, [".ci/checks/site/blocks.py"])}
+        names = {task.check.name for task in selection.affected(TABLE, ["testing/suites/site/blocks.py"])}
         self.assertLessEqual({"sdks", "packages", "newest"}, names)
         self.assertNotIn("load", names)
 

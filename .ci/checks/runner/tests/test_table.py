@@ -8,10 +8,10 @@ import unittest
 from pathlib import Path
 
 from ...cargo_tests import Ignored, ignored_tests
-from ...commands import output
-from ...project import ROOT, files
+from suites.commands import output
+from suites.project import ROOT, files
 from ...table import TABLE
-from ...tools import CONDA, DEBIAN
+from suites.tools import CONDA, DEBIAN
 from .. import selection, workspace
 from ..check import Check, Tier
 

@@ -1,4 +1,4 @@
-"""The jobs of .ci/checks/programs/workflow_scenarios.py."""
+"""The jobs of testing/suites/programs/workflow_scenarios.py."""
 
 import asyncio
 import os
