@@ -207,7 +207,7 @@ impl Stage {
                 Input::Applied { .. } | Input::Acquired { .. } | Input::Drained(_) => true,
                 Input::Message {
                     from,
-                    message: Message::Pong(pong),
+                    message: Message::Pong(pong, _),
                 } => {
                     let says = (pong.applied, pong.served);
                     std::mem::replace(&mut self.others[node_at(from.addr) - 1].said, says) != says
@@ -294,7 +294,7 @@ impl Stage {
                 other.gossip.handle_gossip(self.now, &peer, &bytes);
                 self.post(to);
             }
-            Message::Ping(_) | Message::PacedPing(..) => {
+            Message::Ping(..) => {
                 let pong = Pong {
                     cluster: CLUSTER,
                     boot: other.instance.boot,
@@ -305,7 +305,7 @@ impl Stage {
                     served: self.replica.committed.index(),
                     unacquirable: Vec::new(),
                 };
-                self.mail.push((to, 0, Message::Pong(pong)));
+                self.mail.push((to, 0, Message::Pong(pong, Duration::ZERO)));
             }
             _ => {}
         }

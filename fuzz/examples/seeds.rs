@@ -137,8 +137,8 @@ fn messages() -> Vec<(String, Vec<u8>)> {
             for message in world.sent() {
                 let kind = match message {
                     Message::Gossip(_) => "gossip",
-                    Message::Ping(_) | Message::PacedPing(..) => "ping",
-                    Message::Pong(_) | Message::PacedPong(..) => "pong",
+                    Message::Ping(..) => "ping",
+                    Message::Pong(..) => "pong",
                     Message::Bootstrap(_) => "bootstrap",
                 };
                 let bytes = encode_datagram(message, funk::versions::NEWEST).to_vec();

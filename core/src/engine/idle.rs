@@ -7,7 +7,6 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 use crate::types::timing::Timing;
-use crate::types::versions::since;
 
 /// How long a node must have been unused.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
@@ -35,7 +34,6 @@ impl Engine {
 
     pub(super) fn is_idle(&self) -> bool {
         self.config.settings.timing.adaptive
-            && self.cluster_version() >= since::IDLE_BIT
             && self
                 .unused_since
                 .is_some_and(|since| self.now >= since + IDLE_AFTER)

@@ -131,7 +131,7 @@ fn an_output_without_justification_is_noticed() {
             node: NodeId::new("n2").ok(),
             addr: SocketAddr::from(([10, 0, 0, 2], 7_000)),
         };
-        let message = Message::Ping(ping);
+        let message = Message::Ping(ping, std::time::Duration::ZERO);
         leader_sends(Output::Send { to, message })
     };
     assert_eq!(grant(Duration::from_secs(3_600)), "L7");

@@ -14,36 +14,14 @@ use crate::types::time::Time;
 pub enum Message {
     /// A SWIM packet, opaque outside [`membership`](super::membership).
     Gossip(Bytes),
-    /// Leader to member: a liveness check that may carry a lease grant.
-    Ping(Ping),
-    /// Member to leader: the response, with the member's progress.
-    Pong(Pong),
+    /// Leader to member: a liveness check that may carry a lease grant. The duration is the leader's heartbeat interval, from which
+    /// a receiver with adaptive timing derives its timeout scale (rule L7). Zero means unknown.
+    Ping(Ping, Duration),
+    /// Member to leader: the response, with the member's progress and its response latency (rule L7). The latency's lowest bit says
+    /// whether the sender is idle (rule L9).
+    Pong(Pong, Duration),
     /// Between candidates that form a new cluster.
     Bootstrap(BootstrapMessage),
-    /// A ping with the leader's heartbeat interval, from which a receiver with adaptive timing derives its timeout scale
-    /// (rule L7). Since version 2.
-    PacedPing(Ping, Duration),
-    /// A pong with the sender's response latency (rule L7). Since version 2. Since version 4 its lowest bit says whether the
-    /// sender is idle (rule L9).
-    PacedPong(Pong, Duration),
-}
-
-impl Message {
-    /// A ping with the heartbeat interval, unless that is zero.
-    pub fn ping(ping: Ping, heartbeat: Duration) -> Self {
-        match heartbeat.is_zero() {
-            true => Self::Ping(ping),
-            false => Self::PacedPing(ping, heartbeat),
-        }
-    }
-
-    /// A pong with the response latency, unless that is zero.
-    pub fn pong(pong: Pong, slowness: Duration) -> Self {
-        match slowness.is_zero() {
-            true => Self::Pong(pong),
-            false => Self::PacedPong(pong, slowness),
-        }
-    }
 }
 
 /// Sent by a ready leader in every ping interval (rule L1).

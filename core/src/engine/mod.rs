@@ -338,7 +338,7 @@ impl Engine {
             Input::Tick
             | Input::QuorumAck { .. }
             | Input::Message {
-                message: Message::Pong(_) | Message::PacedPong(..) | Message::Gossip(_),
+                message: Message::Pong(..) | Message::Gossip(_),
                 ..
             } => false,
             Input::RaftMembers(raft) => !raft.is_equivalent_to(&self.raft),
@@ -476,10 +476,8 @@ impl Engine {
         match message {
             Message::Gossip(bytes) => self.membership.handle_gossip(self.now, &from, &bytes),
             Message::Bootstrap(message) => self.bootstrap.handle_message(self.now, &from, message),
-            Message::Ping(ping) => self.handle_ping(&from, ping, None),
-            Message::PacedPing(ping, heartbeat) => self.handle_ping(&from, ping, Some(heartbeat)),
-            Message::Pong(pong) => self.handle_pong(&from, &pong, Duration::ZERO),
-            Message::PacedPong(pong, slowness) => self.handle_pong(&from, &pong, slowness),
+            Message::Ping(ping, heartbeat) => self.handle_ping(&from, ping, heartbeat),
+            Message::Pong(pong, slowness) => self.handle_pong(&from, &pong, slowness),
         }
     }
 

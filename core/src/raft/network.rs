@@ -55,20 +55,15 @@ pub(crate) enum RpcFailure {
     /// No response arrived in time.
     #[error("no response in time")]
     TimedOut,
-    /// The member's protocol version lacks this request. Not sent.
-    #[error("the member runs an older release, which does not support this request")]
-    TooOld,
 }
 
 /// What raft needs from the network.
 pub(crate) trait RaftPeers: Send + Sync + 'static {
-    /// Sends `request` as a frame on a raft stream and waits at most `ttl` for the response. `since` is the protocol version that
-    /// introduced the request.
+    /// Sends `request` as a frame on a raft stream and waits at most `ttl` for the response.
     fn call(
         &self,
         to: PeerAddr,
         request: Bytes,
-        since: u8,
         ttl: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcFailure>>;
 
@@ -140,7 +135,7 @@ pub(super) struct Client {
 /// The result of a rollback check with one member.
 pub(super) enum RollbackReply {
     Known(LogStatus),
-    /// The member rejected or does not support the request, so a retry would not help.
+    /// The member rejected the request, so a retry would not help.
     Rejected,
     Unreachable,
 }
@@ -157,7 +152,7 @@ impl Client {
             Ok(Ok(Reply::RollbackCheck(status))) if status.is_consistent() => {
                 RollbackReply::Known(status)
             }
-            Ok(_) | Err(RpcFailure::TooOld) => RollbackReply::Rejected,
+            Ok(_) => RollbackReply::Rejected,
             Err(RpcFailure::Unreachable(_) | RpcFailure::TimedOut) => RollbackReply::Unreachable,
         }
     }
@@ -213,7 +208,6 @@ impl Client {
                 "this node belongs to no cluster".into(),
             ));
         };
-        let since = call.version();
         let request = Request {
             cluster,
             from: self.network.me.clone(),
@@ -234,7 +228,7 @@ impl Client {
         let ttl = environment.raft_timeout(ttl) + sending;
         let is_voter = !self.network.non_voters.contains(&self.target);
         let in_flight = self.tracker.begin(request.len(), is_voter);
-        let answer = self.network.peers.call(to, request, since, ttl);
+        let answer = self.network.peers.call(to, request, ttl);
         let mut is_stopping = self.network.is_stopping.subscribe();
         let answer = tokio::select! {
             biased;

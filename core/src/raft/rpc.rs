@@ -12,7 +12,6 @@ use super::extension_state::Page;
 use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::types::ids::{ClusterId, LogIndex, RaftId};
-use crate::types::versions::{FIRST, since};
 
 /// Version of the encoding. A request in another version is rejected, and the reply's first byte carries this one.
 pub(super) const RPC_VERSION: u8 = 1;
@@ -35,11 +34,9 @@ pub(super) enum Call {
     PreVote(#[serde(with = "format")] VoteRequest<TypeConfig>),
     TransferLeader(#[serde(with = "format")] TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
-    /// Carries the sender's log status, and the reply carries the receiver's (rule P6). Since protocol version 2.
+    /// Carries the sender's log status, and the reply carries the receiver's (rule P6).
     RollbackCheck(LogStatus),
-    /// Since protocol version 6.
     Transfer(TransferPart),
-    /// Since protocol version 7.
     Update(UpdatePart),
 }
 
@@ -100,18 +97,6 @@ impl LogStatus {
     pub(super) fn is_consistent(&self) -> bool {
         let newest = self.committed.max(self.last).max(self.acknowledged);
         newest.is_none_or(|newest| newest.leader_id.term <= self.vote.leader_id.term)
-    }
-}
-
-impl Call {
-    /// The protocol version that introduced this call.
-    pub(super) fn version(&self) -> u8 {
-        match self {
-            Self::RollbackCheck(_) => since::ROLLBACK_CHECK,
-            Self::Transfer(_) => since::ENTITY_FILE,
-            Self::Update(_) => since::UPDATES_IN_PLACE,
-            _ => FIRST,
-        }
     }
 }
 
@@ -184,19 +169,8 @@ pub(super) enum Rejection {
     TooLarge,
     #[error("the member has stopped")]
     Stopped,
-    /// Since protocol version 2.
     #[error("the member's application or disk is too far behind")]
     Busy,
-}
-
-impl Rejection {
-    /// The closest rejection that exists in this protocol version.
-    pub(super) fn for_version(self, version: u8) -> Self {
-        match self {
-            Self::Busy if version < since::BUSY_REJECTION => Self::Stopped,
-            rejection => rejection,
-        }
-    }
 }
 
 /// Why bytes could not be decoded.

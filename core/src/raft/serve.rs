@@ -52,7 +52,7 @@ impl LocalMember {
             Ok(()) => self.dispatch(request).await,
             Err(rejection) => Err(rejection),
         };
-        served.unwrap_or_else(|rejection| Reply::Rejected(rejection.for_version(from.version)))
+        served.unwrap_or_else(Reply::Rejected)
     }
 
     fn check(&self, from: &Peer, request: &Request) -> Result<(), Rejection> {

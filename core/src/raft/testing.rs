@@ -237,7 +237,6 @@ impl RaftPeers for Link {
         &self,
         to: PeerAddr,
         request: Bytes,
-        _: u8,
         ttl: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcFailure>> {
         Box::pin(async move {

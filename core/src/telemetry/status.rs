@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::traffic::TrafficCounts;
@@ -14,8 +13,7 @@ use crate::types::ids::{
     BootId, ClusterId, ClusterName, LogIndex, MemberKind, NodeId, Term, WorkerId,
 };
 use crate::types::orders::Orders;
-use crate::types::versions::{VersionRange, since};
-use crate::wire::{decode, encode};
+use crate::types::versions::VersionRange;
 
 /// A node's status at one moment, with its view of the other nodes. Those may see things differently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -212,130 +210,5 @@ mod cluster_id {
     }
 }
 
-/// The request for a status by a reader that knows [`NodeStatus::failover`]. Older readers send an empty request, and older
-/// nodes ignore it, so that field needs no protocol version.
+/// The request for a status. A node of 0.1.4 omits [`NodeStatus::failover`] if the request is empty.
 pub(crate) const REQUEST: u8 = 1;
-
-/// Encodes only the fields that the sender of `request` and its protocol `version` know. Later versions append fields, which
-/// encode as zero bytes when empty, so they are emptied and cut off.
-pub(crate) fn encode_for(mut status: NodeStatus, version: u8, request: &[u8]) -> Bytes {
-    if version >= since::STATUS_CONDITIONS && !request.is_empty() {
-        return encode(&status);
-    }
-    let unknown = clear_fields_after(version, &mut status);
-    let bytes = encode(&status);
-    bytes.slice(..bytes.len() - unknown)
-}
-
-/// Empties the fields that `version` does not know, and returns their encoded size.
-fn clear_fields_after(version: u8, status: &mut NodeStatus) -> usize {
-    status.failover = None;
-    if version >= since::STATUS_CONDITIONS {
-        return BYTES_OF_FAILOVER;
-    }
-    status.conditions.clear();
-    if version >= since::STATUS_FAULT_TOLERANCE {
-        return BYTES_SINCE_VERSION_5;
-    }
-    status.fault_tolerance = None;
-    status.quorum_risk = None;
-    status.entities = None;
-    status.unhealthy = None;
-    status.app_versions.clear();
-    if version >= since::STATUS_WARNINGS {
-        return BYTES_SINCE_VERSION_4;
-    }
-    status.waits_for = None;
-    status.warnings.clear();
-    status.endpoints.clear();
-    status.orders = Orders::default();
-    status.traffic = TrafficCounts::default();
-    BYTES_SINCE_VERSION_2
-}
-
-/// Decodes a status of any protocol version.
-pub(crate) fn read(response: &[u8]) -> Option<NodeStatus> {
-    let padded = |missing| decode(&[response, &[0; BYTES_SINCE_VERSION_2][..missing]].concat());
-    decode(response)
-        .or_else(|| padded(BYTES_OF_FAILOVER))
-        .or_else(|| padded(BYTES_SINCE_VERSION_5))
-        .or_else(|| padded(BYTES_SINCE_VERSION_4))
-        .or_else(|| padded(BYTES_SINCE_VERSION_2))
-}
-
-/// Size of the empty fields from [`NodeStatus::waits_for`] on, from [`NodeStatus::fault_tolerance`] on, and from
-/// [`NodeStatus::conditions`] on.
-const BYTES_SINCE_VERSION_2: usize = 10 + BYTES_SINCE_VERSION_4;
-const BYTES_SINCE_VERSION_4: usize = 5 + BYTES_SINCE_VERSION_5;
-const BYTES_SINCE_VERSION_5: usize = 1 + BYTES_OF_FAILOVER;
-const BYTES_OF_FAILOVER: usize = 1;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::conditions::Effect;
-
-    #[test]
-    fn a_status_of_any_version_is_read_and_one_that_is_cut_off_is_not() {
-        let mut status = NodeStatus {
-            cluster: ClusterName::new("funk").unwrap(),
-            cluster_id: Some(ClusterId(7)),
-            node: NodeId::new("n1").unwrap(),
-            boot: BootId(8),
-            addr: ([127, 0, 0, 1], 7_401).into(),
-            state: NodeState::Voting,
-            role: Role::Follower,
-            versions: VersionRange::SPOKEN,
-            cluster_version: 1,
-            leader: None,
-            term: Term(3),
-            shards: 64,
-            map_index: LogIndex(5),
-            pending: None,
-            lease_left_ms: 0,
-            members: Vec::new(),
-            counters: BTreeMap::from([("clock jumps".to_owned(), 1)]),
-            waits_for: Some("a leader".to_owned()),
-            warnings: vec!["a certificate ends".to_owned()],
-            endpoints: [("http".to_owned(), BTreeMap::default())].into(),
-            orders: Orders::default(),
-            traffic: TrafficCounts::default(),
-            fault_tolerance: Some(0),
-            quorum_risk: Some("n2 is missing".to_owned()),
-            entities: Some(EntityCounts::default()),
-            unhealthy: Some("the program is down".to_owned()),
-            app_versions: [(NodeId::new("n1").unwrap(), "v2".to_owned())].into(),
-            conditions: vec![Condition::new("disk", Effect::NoVote, "it hangs")],
-            failover: Some(Failover::default()),
-        };
-        status.orders.frozen = true;
-        status.traffic.local = 7;
-        let whole = encode_for(status.clone(), 5, &encode(&REQUEST));
-        assert_eq!(read(&whole).as_ref(), Some(&status));
-        let released = encode_for(status.clone(), 5, &encode(&()));
-        assert!(
-            released.ends_with(b"it hangs"),
-            "nothing follows the conditions"
-        );
-        status.failover = None;
-        assert_eq!(read(&released).as_ref(), Some(&status));
-        let newest = encode_for(status.clone(), 4, &[REQUEST]);
-        status.conditions.clear();
-        assert_eq!(read(&newest).as_ref(), Some(&status));
-        let newer = encode_for(status.clone(), 3, &[REQUEST]);
-        (status.fault_tolerance, status.quorum_risk, status.entities) = (None, None, None);
-        status.unhealthy = None;
-        status.app_versions.clear();
-        assert_eq!(read(&newer).as_ref(), Some(&status));
-        let older = encode_for(status.clone(), 1, &[REQUEST]);
-        clear_fields_after(1, &mut status);
-        assert_eq!(read(&older), Some(status));
-        assert!(
-            newest.starts_with(&newer) && newer.starts_with(&older),
-            "older nodes read what they always read"
-        );
-        for length in 0..older.len() {
-            assert_eq!(read(&older[..length]), None, "{length} bytes");
-        }
-    }
-}

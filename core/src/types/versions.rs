@@ -14,59 +14,33 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The first protocol version. New clusters begin with it, and nodes that do not announce their versions speak it.
+/// The first protocol version. The log of every cluster begins with it.
 pub const FIRST: u8 = 1;
-/// The oldest protocol version that this release speaks. Raised when support for a version is dropped.
-pub const OLDEST: u8 = 1;
+/// The oldest protocol version that this release speaks: the newest one of the [`OLDEST_RELEASE`].
+pub const OLDEST: u8 = 8;
+/// The oldest release from which a running cluster upgrades to this one.
+pub const OLDEST_RELEASE: &str = "0.1.4";
 /// The newest protocol version that this release speaks. Raised with every change that older releases would not
 /// understand.
 pub const NEWEST: u8 = 9;
 
-/// The protocol version that has brought each feature.
+/// The versions that have changed the stored format. They stay for good, because the data of every release opens.
+pub(crate) mod stored {
+    /// The log has entries for orders, and for the first epoch after a recovery.
+    pub(crate) const ORDER_AND_EPOCH_ENTRIES: u8 = 2;
+    /// A change of the map has a shorter encoding.
+    pub(crate) const SHORT_DELTAS: u8 = 3;
+    /// The cluster has a register (rule P8).
+    pub(crate) const REGISTER: u8 = 5;
+}
+
+/// The versions that a peer may lack. Delete each, with its branches, when [`OLDEST`] reaches it.
 #[doc(hidden)]
 pub mod since {
-    /// Pings and pongs end with a duration in nanoseconds, from which peers scale their timeouts (rule L7).
-    pub const DURATIONS_IN_DATAGRAMS: u8 = 2;
-    /// Calls have ids.
-    pub const EXACT_CALLS: u8 = 2;
-    /// Nodes respond to queries for the shard map, and name its cluster.
-    pub const MAP_QUERIES: u8 = 2;
-    /// Leaders accept orders.
-    pub const ORDERS: u8 = 2;
-    /// The log has entries for orders, and for the first epoch after a recovery.
-    pub const ORDER_AND_EPOCH_ENTRIES: u8 = 2;
-    /// Members compare their logs after a restart (rule P6).
-    pub const ROLLBACK_CHECK: u8 = 2;
-    /// A follower can reject entries as busy.
-    pub const BUSY_REJECTION: u8 = 2;
-    /// The status has warnings and endpoints.
-    pub const STATUS_WARNINGS: u8 = 2;
-    /// A change of the map has a shorter encoding.
-    pub const SHORT_DELTAS: u8 = 3;
-    /// Nodes accept `MAX_STREAMS_TO_PEER` byte streams besides calls.
-    pub const MANY_STREAMS: u8 = 4;
-    /// The lowest bit of the latency in a pong says whether its sender is idle.
-    pub const IDLE_BIT: u8 = 4;
-    /// Gossip has `Packet::Replaced`.
-    pub const REPLACED_PACKETS: u8 = 4;
-    /// Streams prepare moves and transfer state.
-    pub const PLANNED_MOVES: u8 = 4;
-    /// Calls are relayed. Origin, relay and target must all have this version.
-    pub const RELAYS: u8 = 4;
-    /// The status has fault tolerance, health and entities.
-    pub const STATUS_FAULT_TOLERANCE: u8 = 4;
-    /// Gossip has `Packet::Rival`.
-    pub const RIVAL_PACKETS: u8 = 5;
-    /// The cluster has a register (rule P8).
-    pub const REGISTER: u8 = 5;
-    /// The status has conditions.
-    pub const STATUS_CONDITIONS: u8 = 5;
     /// Entities have rows: collections, messages and jobs.
     pub const ENTITY_ROWS: u8 = 5;
     /// Nodes with entities compare their wall clocks.
     pub const CLOCK_COMPARISON: u8 = 5;
-    /// A leader serves many proposals on one stream.
-    pub const POOLED_PROPOSALS: u8 = 6;
     /// Records have sections: indexes, steps and repeating timers.
     pub const ENTITY_SECTIONS: u8 = 6;
     /// A node with the log store needs no call to notice its messages.
@@ -79,8 +53,6 @@ pub mod since {
     pub const WORKFLOWS: u8 = 7;
     /// A leader confirms its commit index without an entry (rule R7).
     pub const READ_INDEX: u8 = 7;
-    /// Voters measure their distances for the leader (rule M23).
-    pub const DISTANCES: u8 = 7;
     /// Failed jobs are kept, a start waits for a compensation, and unread signals are handed back (`docs/internals/steps.md`).
     pub const KEPT_JOBS: u8 = 8;
     /// All that release 0.2.0 sends or stores and 0.1.4 cannot read. `docs/internals/versions.md` lists it.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::message::Message;
 use crate::types::limits::MAX_DATAGRAM_BYTES;
-use crate::types::versions::{VersionRange, since};
+use crate::types::versions::{FIRST, VersionRange, since};
 
 /// Kind bytes. A value is never reused, even after its kind is removed. 0 is never used.
 const GOSSIP: u8 = 1;
@@ -51,14 +51,8 @@ pub fn encode_datagram(message: &Message, version: u8) -> Bytes {
             bytes.extend_from_slice(packet);
             bytes
         }
-        Message::Ping(ping) => with_duration(body(PING, version, ping), version, Duration::ZERO),
-        Message::PacedPing(ping, duration) => {
-            with_duration(body(PING, version, ping), version, *duration)
-        }
-        Message::Pong(pong) => with_duration(body(PONG, version, pong), version, Duration::ZERO),
-        Message::PacedPong(pong, duration) => {
-            with_duration(body(PONG, version, pong), version, *duration)
-        }
+        Message::Ping(ping, duration) => with_duration(body(PING, version, ping), *duration),
+        Message::Pong(pong, duration) => with_duration(body(PONG, version, pong), *duration),
         Message::Bootstrap(message) => body(BOOTSTRAP, version, message),
     };
     debug_assert!(
@@ -82,20 +76,18 @@ fn body(kind: u8, version: u8, body: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(body, header(kind, version)).expect("plain data always encodes")
 }
 
-fn with_duration(mut message: Vec<u8>, version: u8, duration: Duration) -> Vec<u8> {
-    if version >= since::DURATIONS_IN_DATAGRAMS {
-        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        message.extend_from_slice(&nanos.to_le_bytes());
-    }
+fn with_duration(mut message: Vec<u8>, duration: Duration) -> Vec<u8> {
+    let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+    message.extend_from_slice(&nanos.to_le_bytes());
     message
 }
 
-/// Parses a message and its trailing duration, which is zero in versions that have none.
+/// Parses a message and its trailing duration, which the first version lacks.
 fn parse_with_duration<'a, T: Deserialize<'a>>(
     content: &'a [u8],
     version: u8,
 ) -> Result<(T, Duration), WireError> {
-    if version < since::DURATIONS_IN_DATAGRAMS {
+    if version == FIRST {
         return Ok((parse(content)?, Duration::ZERO));
     }
     let Some((content, nanos)) = content.split_last_chunk() else {
@@ -115,18 +107,20 @@ pub fn decode_datagram(bytes: &[u8], versions: VersionRange) -> Result<Message, 
     let &[kind, version, ref content @ ..] = bytes else {
         return Err(WireError::Truncated(bytes.len()));
     };
-    if !versions.contains(version) {
+    // Release 0.1.4 writes the first version to a peer that its gossip does not know yet, as after each restart.
+    let is_to_unknown_peer = version == FIRST && versions.oldest < since::RELEASE_0_2;
+    if !versions.contains(version) && !is_to_unknown_peer {
         return Err(WireError::UnknownVersion(version));
     }
     match kind {
         GOSSIP => Ok(Message::Gossip(Bytes::copy_from_slice(content))),
         PING => {
             let (ping, heartbeat) = parse_with_duration(content, version)?;
-            Ok(Message::ping(ping, heartbeat))
+            Ok(Message::Ping(ping, heartbeat))
         }
         PONG => {
             let (pong, slowness) = parse_with_duration(content, version)?;
-            Ok(Message::pong(pong, slowness))
+            Ok(Message::Pong(pong, slowness))
         }
         BOOTSTRAP => parse(content).map(Message::Bootstrap),
         _ => Err(WireError::UnknownKind(kind)),
@@ -152,10 +146,10 @@ mod tests {
     use crate::types::ids::{BootId, ClusterId, LogIndex, ShardId, Term};
     use crate::types::limits::MAX_GOSSIP_BYTES;
     use crate::types::time::Time;
-    use crate::types::versions::{FIRST, NEWEST};
+    use crate::types::versions::NEWEST;
 
     fn encode_datagram(message: &Message) -> Bytes {
-        encode(message, FIRST)
+        encode(message, NEWEST)
     }
 
     fn decode_datagram(bytes: &[u8]) -> Result<Message, WireError> {
@@ -163,7 +157,7 @@ mod tests {
     }
 
     fn ping() -> Message {
-        Message::Ping(Ping {
+        let ping = Ping {
             cluster: ClusterId(5),
             term: Term(3),
             boot: BootId(300),
@@ -173,11 +167,12 @@ mod tests {
                 lease: Duration::from_nanos(130),
             }),
             dismissed: true,
-        })
+        };
+        Message::Ping(ping, Duration::ZERO)
     }
 
     fn pong() -> Message {
-        Message::Pong(Pong {
+        let pong = Pong {
             cluster: ClusterId(300),
             boot: BootId(1),
             stamp: Time(2),
@@ -186,17 +181,31 @@ mod tests {
             acked: Some(LogIndex(5)),
             served: LogIndex(7),
             unacquirable: vec![ShardId(6), ShardId(200)],
-        })
+        };
+        Message::Pong(pong, Duration::ZERO)
     }
+
+    const PING_BODY: &[u8] = &[5, 3, 0xac, 0x02, 1, 5, 0x81, 0x01, 0x82, 0x01, 1];
+    const PONG_BODY: &[u8] = &[0xac, 0x02, 1, 2, 3, 4, 1, 5, 7, 2, 6, 0xc8, 0x01];
 
     #[test]
     fn the_bytes_stand_still() {
         let gossip = Message::Gossip(Bytes::from_static(b"swim"));
-        assert_eq!(encode_datagram(&gossip)[..], *b"\x01\x01swim");
-        let expected = [2, 1, 5, 3, 0xac, 0x02, 1, 5, 0x81, 0x01, 0x82, 0x01, 1];
-        assert_eq!(encode_datagram(&ping())[..], expected);
-        let expected = [3, 1, 0xac, 0x02, 1, 2, 3, 4, 1, 5, 7, 2, 6, 0xc8, 0x01];
-        assert_eq!(encode_datagram(&pong())[..], expected);
+        assert_eq!(encode(&gossip, 8)[..], *b"\x01\x08swim");
+        assert_eq!(encode(&ping(), 8), [&[2, 8], PING_BODY, &[0; 8]].concat());
+        assert_eq!(encode(&pong(), 8), [&[3, 8], PONG_BODY, &[0; 8]].concat());
+    }
+
+    #[test]
+    fn what_the_last_release_sends_to_an_unknown_peer_is_read() {
+        let gossip = Message::Gossip(Bytes::from_static(b"swim"));
+        for (kind, body, message) in [
+            (GOSSIP, &b"swim"[..], gossip),
+            (PING, PING_BODY, ping()),
+            (PONG, PONG_BODY, pong()),
+        ] {
+            assert_eq!(decode_datagram(&[&[kind, 1], body].concat()), Ok(message));
+        }
     }
 
     #[test]
@@ -229,8 +238,7 @@ mod tests {
             decode_datagram(&large),
             Err(WireError::TooLarge(MAX_DATAGRAM_BYTES + 1))
         );
-        let mut longer = encode_datagram(&ping()).to_vec();
-        longer.push(0);
+        let longer = [&[PING, NEWEST], PING_BODY, &[0; 9]].concat();
         assert_eq!(decode_datagram(&longer), Err(WireError::Trailing(1)));
         // A list that claims four billion elements.
         let hostile = [PONG, 1, 1, 2, 3, 4, 0, 7, 0xff, 0xff, 0xff, 0xff, 0x0f];
@@ -243,13 +251,13 @@ mod tests {
     #[test]
     fn each_version_of_the_range_is_read_and_no_other() {
         let versions = VersionRange {
-            oldest: 2,
-            newest: 3,
+            oldest: 9,
+            newest: 10,
         };
         for version in 0..=u8::MAX {
             let read = decode(&encode(&ping(), version), versions);
             let expected = match version {
-                2 | 3 => Ok(ping()),
+                9 | 10 => Ok(ping()),
                 other => Err(WireError::UnknownVersion(other)),
             };
             assert_eq!(read, expected);
@@ -292,7 +300,7 @@ mod tests {
                 served: LogIndex(map),
                 unacquirable: shards.into_iter().map(ShardId).collect(),
             };
-            for message in [Message::ping(ping, duration), Message::pong(pong, duration)] {
+            for message in [Message::Ping(ping, duration), Message::Pong(pong, duration)] {
                 prop_assert_eq!(decode_datagram(&encode(&message, NEWEST)), Ok(message));
             }
         }

@@ -18,7 +18,6 @@ use crate::transport::{Peer, Stream};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
-use crate::types::versions::since;
 
 /// How long a stream is reused. Bounded so that streams move to a better connection when there is one, and so that streams to
 /// unused peers are closed.
@@ -123,15 +122,6 @@ impl StreamPool {
         }
     }
 
-    /// The protocol version negotiated with the peer.
-    pub async fn version(&self, to: &PeerAddr, deadline: Duration) -> Result<u8, RpcError> {
-        let pooled = self.environment.timeout(deadline, self.checkout(to)).await;
-        let pooled = pooled.unwrap_or(Err(NotSent::Deadline))?;
-        let version = pooled.peer.version;
-        self.checkin(to, pooled);
-        Ok(version)
-    }
-
     /// Takes an idle stream to the peer or opens one. [Return](Self::checkin) it after a complete exchange. Has no timeout beyond
     /// the transport's.
     pub(crate) async fn checkout(&self, to: &PeerAddr) -> Result<PooledStream, NotSent> {
@@ -162,7 +152,6 @@ impl StreamPool {
 
     /// Wraps a stream that was just opened, directly or through a relay.
     pub(crate) fn wrap(&self, peer: Peer, stream: Stream, via: Option<PeerAddr>) -> PooledStream {
-        let serves_one = self.kind == StreamKind::Propose && peer.version < since::POOLED_PROPOSALS;
         PooledStream {
             peer,
             kind: self.kind,
@@ -172,7 +161,7 @@ impl StreamPool {
             is_new: true,
             // Raft's requests are safe to repeat. A call is not, so it gets a new stream if opening one proves that the peer is
             // reachable: a failure to open then shows that the call was not executed.
-            is_last: serves_one || (self.kind != StreamKind::Raft && !self.rpc.opens_unheard()),
+            is_last: self.kind != StreamKind::Raft && !self.rpc.opens_unheard(),
         }
     }
 

@@ -32,29 +32,29 @@ pub enum StreamKind {
     Weights = 8,
     /// Cordons: nodes forward changes to the leader, and clients request them.
     Cordon = 9,
-    /// A reading of a node's clock. Open to clients. Since version 2.
+    /// A reading of a node's clock. Open to clients.
     Clock = 10,
-    /// The committed shard map, for clients. Since version 2.
+    /// The committed shard map, for clients.
     Map = 11,
     /// A byte stream to an [extension](crate::node::extension). Used only between nodes that have the extension.
     Extension = 12,
-    /// The history of the shard map. Open to clients. Since version 2.
+    /// The history of the shard map. Open to clients.
     History = 13,
-    /// An operator's order, which a node forwards to the leader. Since version 2.
+    /// An operator's order, which a node forwards to the leader.
     Order = 14,
-    /// The leader's instruction to a node to leave. Since version 2.
+    /// The leader's instruction to a node to leave.
     Leave = 15,
-    /// A node's event log. Open to clients. Since version 2.
+    /// A node's event log. Open to clients.
     Events = 16,
-    /// The load of a node's shards. Since version 2.
+    /// The load of a node's shards.
     Load = 17,
-    /// A request to connect this stream with one to a third node. Since version 4.
+    /// A request to connect this stream with one to a third node.
     Relay = 18,
-    /// A stream that the peer relays for a third node. Since version 4.
+    /// A stream that the peer relays for a third node.
     Relayed = 19,
-    /// The preparation of a move, or the transfer of shards' state. Since version 4.
+    /// The preparation of a move, or the transfer of shards' state.
     Move = 20,
-    /// A voter's round trips to the other voters. Since version 7.
+    /// A voter's round trips to the other voters.
     Distances = 21,
 }
 

@@ -413,7 +413,7 @@ impl HostileMessage {
                     }),
                     dismissed: *dismissed,
                 };
-                Message::ping(ping, Duration::from_nanos(*heartbeat))
+                Message::Ping(ping, Duration::from_nanos(*heartbeat))
             }
             Self::Pong {
                 cluster,
@@ -439,7 +439,7 @@ impl HostileMessage {
                         .map(|&shard| ShardId(u32::from(shard)))
                         .collect(),
                 };
-                Message::pong(pong, Duration::from_nanos(*slowness))
+                Message::Pong(pong, Duration::from_nanos(*slowness))
             }
             Self::Bootstrap(message) => Message::Bootstrap(message.message(truth)),
             Self::Damaged {

@@ -38,9 +38,7 @@ fn longest_grant(harness: &Harness, since: Time) -> Duration {
         .sent
         .iter()
         .filter_map(|(at, _, message)| match message {
-            Message::Ping(ping) | Message::PacedPing(ping, _) if *at >= since => {
-                ping.grant.as_ref().map(|grant| grant.lease)
-            }
+            Message::Ping(ping, _) if *at >= since => ping.grant.as_ref().map(|grant| grant.lease),
             _ => None,
         });
     grants.max().unwrap_or_default()

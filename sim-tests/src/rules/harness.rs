@@ -519,7 +519,7 @@ impl Harness {
     /// Grants that one node sent to another since then.
     pub(super) fn grants(&self, from: usize, to: usize, since: Time) -> Vec<Time> {
         let grant = |(at, node, message): &(Time, NodeId, Message)| {
-            let granted = matches!(message, Message::Ping(ping) | Message::PacedPing(ping, _) if ping.grant.is_some());
+            let granted = matches!(message, Message::Ping(ping, _) if ping.grant.is_some());
             (granted && *node == name(to) && *at >= since).then_some(*at)
         };
         self.seats[from].sent.iter().filter_map(grant).collect()
@@ -528,7 +528,7 @@ impl Harness {
     /// The newest acknowledgement that a node sent.
     pub(super) fn ack(&self, at: usize) -> Option<LogIndex> {
         let pong = |(_, _, message): &(Time, NodeId, Message)| match message {
-            Message::Pong(pong) | Message::PacedPong(pong, _) => Some(pong.acked),
+            Message::Pong(pong, _) => Some(pong.acked),
             _ => None,
         };
         self.seats[at].sent.iter().rev().find_map(pong).flatten()

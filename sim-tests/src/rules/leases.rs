@@ -52,13 +52,14 @@ fn ping(harness: &mut Harness, term: Term, boot: u64, stamp: Time, map: LogIndex
     };
     let lease = timing().lease;
     let grant = Some(Grant { stamp, map, lease });
-    let message = Message::Ping(Ping {
+    let ping = Ping {
         cluster: super::harness::CLUSTER,
         term,
         boot: BootId(boot),
         grant,
         dismissed: false,
-    });
+    };
+    let message = Message::Ping(ping, std::time::Duration::ZERO);
     harness.input(1, Input::Message { from, message });
 }
 

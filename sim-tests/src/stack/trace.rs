@@ -105,7 +105,7 @@ impl fmt::Display for Short<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Message::Gossip(bytes) => write!(f, "gossip of {} bytes", bytes.len()),
-            Message::Ping(ping) | Message::PacedPing(ping, _) => {
+            Message::Ping(ping, _) => {
                 write!(f, "ping of term {}", ping.term)?;
                 match &ping.grant {
                     Some(grant) => {
@@ -118,7 +118,7 @@ impl fmt::Display for Short<'_> {
                 }
                 Ok(())
             }
-            Message::Pong(pong) | Message::PacedPong(pong, _) => {
+            Message::Pong(pong, _) => {
                 write!(f, "pong of term {}, stamp {:?}", pong.term, pong.stamp)?;
                 write!(f, ", applied {}", pong.applied)?;
                 match pong.acked {

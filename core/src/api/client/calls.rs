@@ -27,9 +27,8 @@ use crate::types::ids::{ClusterId, Epoch, PeerAddr};
 use crate::types::key::shard_of;
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::time::Time;
-use crate::types::versions::since;
 use crate::wire::{
-    self, Encoded, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, decode, encode,
+    self, Encoded, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, encode,
 };
 
 /// Bounds of the initial timeout of one attempt, after which another node is tried.
@@ -67,12 +66,11 @@ enum Attempt {
 /// An attempt that may have been executed.
 #[derive(Clone)]
 struct MaybeExecuted {
-    target_epoch: Option<TargetEpoch>,
+    target_epoch: TargetEpoch,
     reason: String,
 }
 
 /// The cluster and shard epoch that an attempt was sent for. While that epoch lasts, the owner knows the attempt's outcome.
-/// An attempt that a node of protocol version 1 delivers has none, so its outcome cannot be queried.
 type TargetEpoch = (ClusterId, Epoch);
 
 /// The state of one call across its attempts.
@@ -89,7 +87,7 @@ struct Delivery<'a> {
 struct Prepared {
     line: PooledStream,
     message: Encoded,
-    target_epoch: Option<TargetEpoch>,
+    target_epoch: TargetEpoch,
     _permit: Permit,
 }
 
@@ -120,7 +118,7 @@ impl From<RpcError> for Unprepared {
 
 impl Delivery<'_> {
     /// Rule C3: a request that may have been executed in an earlier epoch is sent again only if it is idempotent.
-    fn may_be_sent_for(&self, target_epoch: Option<TargetEpoch>) -> Result<(), CallError> {
+    fn may_be_sent_for(&self, target_epoch: TargetEpoch) -> Result<(), CallError> {
         match &self.maybe_executed {
             Some(maybe_executed)
                 if !self.request.idempotent && maybe_executed.target_epoch != target_epoch =>
@@ -214,17 +212,10 @@ impl Shared {
                 }
                 Attempt::Open(maybe_executed) => {
                     self.servers().responded(addr, self.environment.now());
-                    let is_exact = maybe_executed.target_epoch.is_some();
-                    if !request.idempotent && !is_exact {
-                        return Err(CallError::Ambiguous(maybe_executed.reason));
-                    }
                     delivery.maybe_executed = Some(maybe_executed);
-                    if is_exact {
-                        // The same node can report the outcome as well as any other.
-                        self.environment.sleep(MIN_BACKOFF).await;
-                        continue;
-                    }
-                    self.servers().demote(addr);
+                    // The same node can report the outcome as well as any other.
+                    self.environment.sleep(MIN_BACKOFF).await;
+                    continue;
                 }
                 Attempt::NotExecuted(reason) => {
                     obstacles.remove(&addr);
@@ -272,9 +263,6 @@ impl Shared {
                 }
                 Attempt::Lost(maybe_executed) => {
                     self.servers().failed(addr, self.environment.now());
-                    if !request.idempotent && maybe_executed.target_epoch.is_none() {
-                        return Err(CallError::Ambiguous(maybe_executed.reason));
-                    }
                     delivery.maybe_executed = Some(maybe_executed);
                 }
             }
@@ -339,7 +327,7 @@ impl Shared {
         }
     }
 
-    /// How long to wait for the response to an attempt that names its epoch.
+    /// How long to wait for the response to an attempt.
     fn response_timeout(&self, delivery: &Delivery<'_>, slice: Duration) -> Duration {
         if delivery.request.idempotent || mutated(Mutant::RoundTripIgnored) {
             return slice;
@@ -350,7 +338,7 @@ impl Shared {
         (slice + self.round_trip()).min(time_left / 2).max(slice)
     }
 
-    /// How long the node may take for such an attempt. The rest of the response's timeout is for the way there and back (rule C10).
+    /// How long the node may take for an attempt. The rest of the response's timeout is for the way there and back (rule C10).
     fn node_timeout(&self, delivery: &Delivery<'_>, slice: Duration) -> Duration {
         let longest = slice.mul_f64(SERVER_SHARE);
         if mutated(Mutant::RoundTripIgnored) {
@@ -403,10 +391,7 @@ impl Shared {
             None => return Some(Attempt::NotReached(NotSent::Deadline)),
         };
         let target_epoch = prepared.target_epoch;
-        let response_timeout = match target_epoch {
-            None if !delivery.request.idempotent => delivery.until.since(self.environment.now()),
-            _ => self.response_timeout(delivery, slice),
-        };
+        let response_timeout = self.response_timeout(delivery, slice);
         let maybe_executed = |reason: String| MaybeExecuted {
             target_epoch,
             reason: format!("{}: {reason}", to.addr),
@@ -440,21 +425,7 @@ impl Shared {
         let permit = self.rpc.acquire(to, Some(&request.service)).await;
         loop {
             let line = self.calls.checkout(to).await?;
-            let (version, now) = (line.peer.version, self.environment.now());
-            if version < since::EXACT_CALLS {
-                self.check(delivery, None)?;
-                let timeout = match request.idempotent {
-                    true => slice,
-                    false => delivery.until.since(now),
-                };
-                return Ok(Prepared {
-                    line,
-                    message: encode(&ClientRequest::new(request, timeout.mul_f64(SERVER_SHARE)))
-                        .into(),
-                    target_epoch: None,
-                    _permit: permit,
-                });
-            }
+            let now = self.environment.now();
             let known = self.map.load_full();
             let Some(cluster) = known.cluster.filter(|_| !delivery.is_map_old) else {
                 self.learn_map(to, &known).await?;
@@ -483,8 +454,9 @@ impl Shared {
                 Target::Shard(shard) => *shard,
             };
             let epoch = known.map.epoch(shard);
-            let target_epoch = Some((cluster, epoch));
-            self.check(delivery, target_epoch)?;
+            let target_epoch = (cluster, epoch);
+            let checked = delivery.may_be_sent_for(target_epoch);
+            checked.map_err(|error| Unprepared::Ended(Attempt::Done(Err(error))))?;
             let ticket = ClientTicket {
                 id: delivery.id,
                 cluster,
@@ -506,15 +478,6 @@ impl Shared {
                 _permit: permit,
             });
         }
-    }
-
-    fn check(
-        &self,
-        delivery: &Delivery<'_>,
-        target_epoch: Option<TargetEpoch>,
-    ) -> Result<(), Unprepared> {
-        let checked = delivery.may_be_sent_for(target_epoch);
-        checked.map_err(|error| Unprepared::Ended(Attempt::Done(Err(error))))
     }
 
     /// Adopts the node's map, unless ours is newer.
@@ -566,18 +529,13 @@ impl Shared {
             Err(RpcError::NotSent(_)) if is_used => return Ok(None),
             response => response?,
         };
-        let decoded = if line.peer.version < since::EXACT_CALLS {
-            decode(&response)
-        } else {
-            wire::decode_shared(&response).map(|(reading, response): TimedResponse| {
-                let heard = self.environment.now();
-                self.clocks.record(&line.peer.instance, reading, heard);
-                self.calls.checkin(to, line);
-                response
-            })
-        };
-        let garbage = || wire::Lost::Broken(FrameError::CutOff).into();
-        decoded.map(Some).ok_or_else(garbage)
+        let garbage = || RpcError::from(wire::Lost::Broken(FrameError::CutOff));
+        let (reading, response): TimedResponse =
+            wire::decode_shared(&response).ok_or_else(garbage)?;
+        let heard = self.environment.now();
+        self.clocks.record(&line.peer.instance, reading, heard);
+        self.calls.checkin(to, line);
+        Ok(Some(response))
     }
 
     pub(super) fn servers(&self) -> MutexGuard<'_, Servers> {
@@ -591,8 +549,8 @@ fn is_refusal(reason: &NotSent) -> bool {
     matches!(reason, NotSent::Transport(Refused { .. } | Closed))
 }
 
-/// Classifies the response to an attempt. `target_epoch` is `None` for protocol version 1.
-fn classify(response: ClientResponse, target_epoch: Option<TargetEpoch>) -> Attempt {
+/// Classifies the response to an attempt.
+fn classify(response: ClientResponse, target_epoch: TargetEpoch) -> Attempt {
     let maybe_executed = |reason| MaybeExecuted {
         target_epoch,
         reason,
@@ -617,10 +575,7 @@ fn classify(response: ClientResponse, target_epoch: Option<TargetEpoch>) -> Atte
             Attempt::Done(Err(CallError::NoSuchShard { shard, shards }))
         }
         ClientResponse::NotExecuted(reason) => Attempt::NotExecuted(reason),
-        ClientResponse::Ambiguous(reason) if target_epoch.is_some() => {
-            Attempt::Done(Err(CallError::Ambiguous(reason)))
-        }
-        ClientResponse::Ambiguous(reason) => Attempt::Open(maybe_executed(reason)),
+        ClientResponse::Ambiguous(reason) => Attempt::Done(Err(CallError::Ambiguous(reason))),
         ClientResponse::EpochPassed(reason) => Attempt::EpochPassed(reason.map(maybe_executed)),
         ClientResponse::Open(reason) => Attempt::Open(maybe_executed(reason)),
     }

@@ -102,8 +102,13 @@ struct Shared {
 
 impl Shared {
     async fn status(&self, addr: SocketAddr) -> Result<NodeStatus, CallError> {
-        self.ask(addr, StreamKind::Status, &status::REQUEST, status::read)
-            .await
+        self.ask(
+            addr,
+            StreamKind::Status,
+            &status::REQUEST,
+            crate::wire::decode,
+        )
+        .await
     }
 
     /// Sends a read-only query to a node.

@@ -23,10 +23,10 @@ use crate::types::call::{ProposeError, Proposed};
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
 use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
-use crate::types::limits::{MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
+use crate::types::limits::MAX_STREAMS_TO_PEER;
 use crate::types::register::{self, Register};
 use crate::types::time::Time;
-use crate::types::versions::since;
+use crate::types::versions::{since, stored};
 use crate::wire::encode;
 
 /// Buffer size in each direction of a stream from a node to itself.
@@ -68,12 +68,7 @@ impl Cluster {
             .send(Command::SetSeedAddresses(addresses));
     }
 
-    /// Proposes an entry for the [extension's state](crate::Builder::extension_state).
-    pub async fn propose_extension(&self, bytes: &[u8]) -> Result<Proposed, ProposeError> {
-        self.propose_extension_with(bytes, Urgency::Immediate).await
-    }
-
-    /// Like [`propose_extension`](Self::propose_extension), and chooses how soon the nodes apply the entry (rule R6).
+    /// Proposes an entry for the [extension's state](crate::Builder::extension_state). The urgency says how soon the nodes apply it (rule R6).
     pub async fn propose_extension_with(
         &self,
         bytes: &[u8],
@@ -83,8 +78,7 @@ impl Cluster {
         self.environment().scope(propose).await
     }
 
-    /// Returns once this node has applied every entry that was committed before the call (rule R7). It needs a node with a log, and
-    /// protocol version 7.
+    /// Returns once this node has applied every entry that was committed before the call (rule R7). It needs a node with a log.
     pub fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
         self.node().usage.record();
         Box::pin(self.environment().scope(proposals::barrier(self.node())))
@@ -116,10 +110,10 @@ impl Cluster {
         self.cluster_version() >= since::RELEASE_0_2
     }
 
-    /// This node's copy of the cluster's register (rule P8). `None` until all nodes speak protocol version 5.
+    /// This node's copy of the cluster's register (rule P8). `None` until the node has applied a version that has one.
     pub fn register(&self) -> Option<Register> {
         let status = self.node().status.load();
-        (status.cluster_version >= since::REGISTER).then(|| status.register.clone())
+        (status.cluster_version >= stored::REGISTER).then(|| status.register.clone())
     }
 
     /// Sets the register if it has this revision. Either way, this node's copy is current afterwards. It needs a node with a log.
@@ -241,31 +235,21 @@ impl Cluster {
                 .spawn(extension.stream(head, halves(theirs)));
             return Ok(halves(ours));
         }
-        let peer = stream_peer(node, to);
-        let (addr, limit) = peer.ok_or_else(|| format!("the address of {to} is not known"))?;
+        let addr = address(node, to).ok_or_else(|| format!("the address of {to} is not known"))?;
         let addr = PeerAddr {
             node: Some(to.clone()),
             addr,
         };
         let permit = node.rpc.acquire_stream(&addr).await;
-        // An older peer accepts no more streams than it does for calls, so these take a share of the permits for calls.
-        let share = match limit < MAX_STREAMS_TO_PEER {
-            true => Some(node.rpc.acquire(&addr, Some("byte streams")).await),
-            false => None,
-        };
         let opened = open_extension_stream(node, to, &addr, encode(&(name, head)));
-        let stream = permit.held_by(opened.await?);
-        Ok(match share {
-            Some(share) => share.held_by(stream),
-            None => stream,
-        })
+        Ok(permit.held_by(opened.await?))
     }
 
     /// The number of byte streams that are open to a node, and the limit at which [`open_stream`](Self::open_stream) waits.
     pub fn stream_usage(&self, to: &NodeId) -> (usize, usize) {
         let node = self.node();
-        let usage = |(addr, limit)| (node.rpc.open_streams(addr), limit);
-        stream_peer(node, to).map_or((0, MAX_STREAMS_TO_PEER), usage)
+        let open = address(node, to).map_or(0, |addr| node.rpc.open_streams(addr));
+        (open, MAX_STREAMS_TO_PEER)
     }
 
     /// Runs a future. A node that has handed its shards over waits for it before it stops, as it does for open calls.
@@ -312,15 +296,8 @@ impl Cluster {
     }
 }
 
-/// The address of a node, and how many byte streams it accepts.
-fn stream_peer(node: &Node, peer: &NodeId) -> Option<(SocketAddr, usize)> {
-    let status = node.status.load();
-    let member = status.members.get(peer)?;
-    let limit = match node.versions.common(member.versions) {
-        Ok(since::MANY_STREAMS..) => MAX_STREAMS_TO_PEER,
-        _ => MAX_CALLS_TO_SERVICE,
-    };
-    Some((member.addr, limit))
+fn address(node: &Node, peer: &NodeId) -> Option<SocketAddr> {
+    Some(node.status.load().members.get(peer)?.addr)
 }
 
 fn halves(pipe: tokio::io::DuplexStream) -> Stream {

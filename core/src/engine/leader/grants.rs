@@ -85,7 +85,7 @@ impl LeaderState {
                 node: Some(node.clone()),
                 addr,
             },
-            message: Message::ping(ping, cx.settings.timing.heartbeat),
+            message: Message::Ping(ping, cx.settings.timing.heartbeat),
         });
     }
 

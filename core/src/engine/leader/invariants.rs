@@ -25,7 +25,7 @@ impl LeaderState {
             match output {
                 Output::Send {
                     to,
-                    message: Message::Ping(ping) | Message::PacedPing(ping, _),
+                    message: Message::Ping(ping, _),
                 } => self.check_ping(cx, to.node.as_ref().expect("a ping names its node"), ping),
                 Output::Propose { term, message } => {
                     assert_eq!(*term, self.term, "P1: an entry for another term");

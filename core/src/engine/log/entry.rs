@@ -12,7 +12,7 @@ use crate::types::ids::{Epoch, Instance, LogIndex, NodeId, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_LOG_MESSAGE_BYTES};
 use crate::types::orders::StandingOrder;
 use crate::types::timing::LeaseSpans;
-use crate::types::versions::{FIRST, VersionRange, since};
+use crate::types::versions::{FIRST, VersionRange, stored};
 
 /// Maximum length of a proposal's reason, in bytes. A longer one is truncated.
 pub const MAX_REASON_BYTES: usize = 256;
@@ -184,7 +184,7 @@ impl LogMessage {
             | Self::NodeCordoned { .. }
             | Self::EarlierLeasesLapsed { .. } => FIRST,
             Self::ProposedShardMap { assignment, .. } => encoding::version_of(assignment),
-            Self::EpochsBegin { .. } | Self::Ordered(_) => since::ORDER_AND_EPOCH_ENTRIES,
+            Self::EpochsBegin { .. } | Self::Ordered(_) => stored::ORDER_AND_EPOCH_ENTRIES,
             Self::VersionRaised { version } => *version,
         }
     }

@@ -19,7 +19,7 @@ use crate::types::register::{self, Register};
 pub use crate::types::shard_map::StaleEpoch;
 use crate::types::shard_map::{Assignment, ShardMap, ack_set};
 use crate::types::timing::LeaseSpans;
-use crate::types::versions::{FIRST, since};
+use crate::types::versions::{FIRST, stored};
 
 /// How many log indices [`force_new_cluster`](crate::recover::force_new_cluster) skips, so that the new cluster's epochs
 /// exceed any that the lost nodes issued.
@@ -210,7 +210,7 @@ impl Replicated {
                 shard: Some(register::SHARD),
                 epoch,
                 bytes,
-            } if self.version >= since::REGISTER => {
+            } if self.version >= stored::REGISTER => {
                 let swapped = self.register.swap(*epoch, bytes);
                 swapped.map_or_else(|stale| Change::App(Err(stale)), Change::Registered)
             }
@@ -378,7 +378,7 @@ impl Replicated {
             let since_second = (self.epochs_after, &*self.orders);
             bytes = postcard::to_extend(&since_second, bytes).expect("plain data always encodes");
         }
-        if self.version >= since::REGISTER {
+        if self.version >= stored::REGISTER {
             bytes = postcard::to_extend(&self.register, bytes).expect("plain data always encodes");
         }
         bytes.into()
@@ -394,7 +394,7 @@ impl Replicated {
         } else {
             Default::default()
         };
-        let register = match encoded.version >= since::REGISTER {
+        let register = match encoded.version >= stored::REGISTER {
             true => postcard::from_bytes(rest).map_err(|e| unreadable(&e))?,
             false => Register::default(),
         };

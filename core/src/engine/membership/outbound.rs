@@ -6,7 +6,6 @@ use rand::RngExt;
 use super::identity::Identity;
 use super::packet::{Packet, SwimMessage};
 use super::{MemberState, Membership};
-use crate::types::versions::since;
 
 /// How many members receive a leave notice directly in each round.
 const LEAVE_NOTICE_FAN_OUT: usize = 16;
@@ -66,9 +65,7 @@ impl Membership {
     pub(super) fn send_leave_notice(&mut self, to: Identity) {
         let own = self.swim.identity().clone();
         let peer = to.peer_addr();
-        if let Some(by) = self.replaced_by
-            && to.profile.versions.newest >= since::REPLACED_PACKETS
-        {
+        if let Some(by) = self.replaced_by {
             self.send(peer.clone(), &Packet::Replaced(own.clone(), by));
         }
         let notice = Packet::Swim(Box::new(SwimMessage {

@@ -9,7 +9,6 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, NodeId};
 pub(crate) use crate::types::peer::Rival;
 use crate::types::time::Time;
-use crate::types::versions::since;
 
 /// How long a rival counts after it was last met: many rounds of join requests, and at least several dial backoffs.
 const EXPIRY_PROBES: u32 = 100;
@@ -106,8 +105,7 @@ impl Membership {
     }
 
     fn send_rival(&mut self, to: &Identity, rival: Rival) {
-        let version = self.profile.versions.common(to.profile.versions);
-        if matches!(version, Ok(since::RIVAL_PACKETS..)) && to.node != self.instance.node {
+        if to.node != self.instance.node {
             self.send(
                 to.peer_addr(),
                 &Packet::Rival(self.swim.identity().clone(), rival),

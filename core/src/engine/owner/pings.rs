@@ -8,7 +8,7 @@ pub const MAX_UNACQUIRABLE: usize = 8;
 
 impl Engine {
     /// Rule L1, the holder's side.
-    pub(crate) fn handle_ping(&mut self, from: &Peer, ping: Ping, heartbeat: Option<Duration>) {
+    pub(crate) fn handle_ping(&mut self, from: &Peer, ping: Ping, heartbeat: Duration) {
         if self.cluster != Some(ping.cluster) {
             return self.counters.add("pings of another cluster");
         }
@@ -24,7 +24,7 @@ impl Engine {
         let rejected = old_term || other_incarnation;
         self.observe_term(ping.term);
         if !old_term {
-            self.follow_heartbeat(heartbeat);
+            self.follow_heartbeat(Some(heartbeat).filter(|interval| !interval.is_zero()));
             self.observe_ping(&from.instance);
         }
         let own_clock = |stamp: Time| stamp <= self.now && stamp >= self.min_valid_stamp;
@@ -88,7 +88,7 @@ impl Engine {
         };
         self.outputs.push_back(Output::Send {
             to,
-            message: Message::pong(pong, self.reported_latency()),
+            message: Message::Pong(pong, self.reported_latency()),
         });
     }
 

@@ -119,7 +119,7 @@ impl LeaseExpiries {
 
     pub(super) fn observe(&mut self, now: Time, input: &Input) {
         if let Input::Message { from, message } = input
-            && matches!(message, Message::Ping(_) | Message::PacedPing(..))
+            && matches!(message, Message::Ping(..))
         {
             self.ping = Some((from.instance.node.clone(), now));
         }

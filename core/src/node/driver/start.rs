@@ -37,7 +37,6 @@ use crate::types::limits::{
     DATAGRAM_QUEUE, EVENT_BUFFER, MAX_FRAME_BYTES, MAX_PROPOSALS_IN_FLIGHT,
 };
 use crate::types::settings::Balance;
-use crate::types::versions::FIRST;
 use crate::wire::{Lost, NotSent, Rpc, RpcError, StreamKind, StreamPool};
 
 /// Starts the node in the environment of the running task.
@@ -426,7 +425,6 @@ impl RaftPeers for PeersOverStreams {
         &self,
         to: PeerAddr,
         request: Bytes,
-        since: u8,
         ttl: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcFailure>> {
         let failure = |error| match error {
@@ -437,9 +435,6 @@ impl RaftPeers for PeersOverStreams {
         };
         let to = self.locate(to);
         Box::pin(async move {
-            if since > FIRST && self.pool.version(&to, ttl).await.map_err(failure)? < since {
-                return Err(RpcFailure::TooOld);
-            }
             let exchange = self.pool.call(&to, &request, MAX_FRAME_BYTES, ttl);
             exchange.await.map_err(failure)
         })

@@ -27,9 +27,7 @@ pub(super) async fn fetch(
     let fetch = async {
         let timeout = response_timeout(node.moves.timing.lease);
         let opened = stream::within(node, timeout, stream::open(node, owner, &opening));
-        let Some(mut stream) = opened.await? else {
-            return Ok(());
-        };
+        let mut stream = opened.await?;
         let mut pace = Pace::of_bulk(node);
         for &(shard, _) in shards {
             let part = stream::read_part(node, &mut stream, &mut pace).await?;

@@ -132,9 +132,7 @@ async fn send_to(
         shards: shards.to_vec(),
     };
     let opened = stream::within(node, timeout, stream::open(node, to, &opening));
-    let Some(mut stream) = opened.await? else {
-        return Ok(());
-    };
+    let mut stream = opened.await?;
     let services: Vec<String> = stream::within(node, timeout, stream::read(&mut stream)).await?;
     let mut marks: Vec<Option<Mark>> = Vec::new();
     for _ in 0..shards.len() * services.len() {

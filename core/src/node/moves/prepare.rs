@@ -36,10 +36,8 @@ pub(crate) async fn request(
         return accept(node, list).await;
     }
     let exchange = async {
-        match stream::open(node, to, &Opening::Prepare(list)).await? {
-            Some(mut stream) => stream::read(&mut stream).await,
-            None => Ok(()),
-        }
+        let mut stream = stream::open(node, to, &Opening::Prepare(list)).await?;
+        stream::read::<()>(&mut stream).await
     };
     // Longer than the engine waits, so that a timeout is not taken for a response.
     let timeout = timeout.saturating_add(node.moves.timing.drain_timeout);

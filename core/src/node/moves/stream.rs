@@ -24,7 +24,6 @@ use crate::transport::Stream;
 use crate::types::ids::{Epoch, Instance, LogIndex, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES, STREAM_DEADLINE};
 use crate::types::moves::Exported;
-use crate::types::versions::since;
 use crate::wire::{self, StreamKind, decode, encode};
 
 /// Largest frame without state: a mark and its header.
@@ -94,20 +93,13 @@ impl Part {
     }
 }
 
-/// Opens a stream to this incarnation. Returns `None` if its protocol version is too old.
-pub(super) async fn open(
-    node: &Node,
-    to: &Instance,
-    opening: &Opening,
-) -> Result<Option<Stream>, Error> {
+/// Opens a stream to this incarnation.
+pub(super) async fn open(node: &Node, to: &Instance, opening: &Opening) -> Result<Stream, Error> {
     let addr = node.routes.load().addrs.get(&to.node).cloned();
     let addr = addr.ok_or("its address is not known")?;
     let (peer, mut stream) = node.rpc.connect_as_call(&addr).await?;
     if peer.instance != *to {
         return Err("it has restarted".into());
-    }
-    if peer.version < since::PLANNED_MOVES {
-        return Ok(None);
     }
     wire::open_with(
         &mut stream,
@@ -116,7 +108,7 @@ pub(super) async fn open(
         &encode(opening),
     )
     .await?;
-    Ok(Some(stream))
+    Ok(stream)
 }
 
 /// Runs a step of the stream, unless the peer stalls.

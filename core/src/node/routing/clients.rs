@@ -1,6 +1,6 @@
 //! Calls from clients. The receiving node delivers the call like one of its own and reports the outcome.
 //!
-//! From protocol version 2, the client remains the origin: it chooses the call's id and epoch. A forwarding node that resumes
+//! The client remains the origin: it chooses the call's id and epoch. A forwarding node that resumes
 //! after a suspension therefore cannot deliver the call to a later owner (rule C3).
 
 use std::sync::Arc;
@@ -19,8 +19,7 @@ use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::context::{Caller, Metadata};
 use crate::types::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId};
 use crate::types::time::Time;
-use crate::types::versions::since;
-use crate::wire::{Encoded, decode, decode_shared, encode};
+use crate::wire::{Encoded, decode_shared};
 
 /// Upper bound on how long a client's call is retried and remembered, since it holds a task and a permit for that time.
 pub(crate) const MAX_CALL_DURATION: Duration = Duration::from_secs(3_600);
@@ -33,12 +32,11 @@ pub(crate) struct ClientRequest {
     #[serde(deserialize_with = "crate::wire::shared")]
     body: Bytes,
     idempotent: bool,
-    /// The time left until the deadline, in microseconds. It is relative because clocks are not synchronized.
+    /// How long the client waits for this node before it tries another, in microseconds.
     time_left_us: u64,
 }
 
-/// The id, epoch and deadline that make a client's call exact. Since version 2, in which the request's `time_left_us` is how
-/// long the client waits for this node before it tries another.
+/// The id, epoch and deadline that make a client's call exact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientTicket {
     pub(crate) id: CallId,
@@ -54,7 +52,7 @@ pub(crate) struct ClientTicket {
     pub(crate) left_us: u64,
 }
 
-/// The response frame from protocol version 2.
+/// The response frame.
 pub(crate) type TimedResponse = (ClockReading, ClientResponse);
 
 /// The outcome of a client's call.
@@ -76,13 +74,12 @@ pub(crate) enum ClientResponse {
     NoSuchService { node: NodeId, service: String },
     /// Not executed: there is no such shard.
     NoSuchShard { shard: ShardId, shards: u32 },
-    /// May have executed. From version 2, the call is no longer running and no node can tell its outcome.
+    /// May have executed. The call is no longer running and no node can tell its outcome.
     Ambiguous(String),
     /// This attempt was not executed: the shard's epoch differs from the ticket's. Has a reason if an earlier attempt may have
-    /// executed. Since version 2.
+    /// executed.
     EpochPassed(Option<String>),
-    /// May have executed, or may still execute. The owner knows the outcome, so the client retries through any node. Since
-    /// version 2.
+    /// May have executed, or may still execute. The owner knows the outcome, so the client retries through any node.
     Open(String),
 }
 
@@ -143,16 +140,6 @@ pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Opt
         name: from.instance.node.clone(),
         kind: from.kind,
     };
-    if from.version < since::EXACT_CALLS {
-        let request: ClientRequest = decode(request)?;
-        if let Some(response) = rejection(node, from, &request.service, &request.body) {
-            return Some(encode(&response).into());
-        }
-        let call = super::outgoing::call_for(node, request.into_request(), caller);
-        let (result, stats) = call.await;
-        node.record_call(&result, &stats);
-        return Some(encode(&ClientResponse::from(result)).into());
-    }
     let (request, ticket, metadata): (ClientRequest, ClientTicket, Metadata) =
         decode_shared(request)?;
     let mut request = request.into_request();
@@ -221,6 +208,7 @@ async fn deliver_for_client(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{decode, encode};
 
     #[test]
     fn what_was_not_executed_never_looks_as_if_it_may_have_been() {

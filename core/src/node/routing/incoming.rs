@@ -23,13 +23,12 @@ use crate::node::rpc::proposals;
 use crate::telemetry::spans;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::Peer;
-use crate::types::context::{Caller, Context, Metadata};
+use crate::types::context::Context;
 use crate::types::ids::{Epoch, NodeId, ShardId};
 use crate::types::limits::MAX_REQUEST_BYTES;
 use crate::types::time::Time;
-use crate::types::versions::since;
 use crate::types::work::Worked;
-use crate::wire::{Encoded, decode, decode_shared, encode};
+use crate::wire::{Encoded, decode_shared};
 
 /// How long a call waits for a shard that this node is about to serve. Short, because if this node dies meanwhile, the caller
 /// cannot know that the call did not execute.
@@ -42,19 +41,8 @@ const ACQUIRE_FAILS: &str = "to be acquired, which fails";
 /// Serves one call from a peer. Returns `None` if the request is malformed.
 pub(crate) async fn serve(node: &Arc<Node>, from: &Peer, request: &Bytes) -> Option<Encoded> {
     let sender = &from.instance.node;
-    if from.version < since::EXACT_CALLS {
-        let request: CallRequest = decode(request)?;
-        let left = Duration::from_micros(request.time_left_us);
-        let until = node.environment.now() + left;
-        let context = Context {
-            caller: Caller::node(sender),
-            metadata: Metadata::default(),
-        };
-        let response = respond(node, sender, request, context, until, None).await;
-        return Some(encode(&response.for_version_1()).into());
-    }
     let (request, ticket, context): (CallRequest, CallTicket, Context) = decode_shared(request)?;
-    let response = respond(node, sender, request, context, ticket.until, Some(&ticket)).await;
+    let response = respond(node, sender, request, context, &ticket).await;
     let response: TimedResponse = (node.clock_reading(), response);
     let body = match &response.1 {
         CallResponse::Answer { body, .. } => Some(body),
@@ -68,15 +56,14 @@ async fn respond(
     from: &NodeId,
     request: CallRequest<'_>,
     context: Context,
-    until: Time,
-    ticket: Option<&CallTicket>,
+    ticket: &CallTicket,
 ) -> CallResponse {
-    let now = node.environment.now();
+    let (now, until) = (node.environment.now(), ticket.until);
     if now >= until && !mutated(Mutant::CallsWithoutEnd) {
         return CallResponse::Ended;
     }
     let retain_until = latest_after(now, Duration::from_micros(request.time_left_us));
-    let guard = match enter(node, &request, ticket, until).await {
+    let guard = match enter(node, &request, ticket).await {
         Ok(guard) => guard,
         Err(rejection) => return rejection,
     };
@@ -88,24 +75,19 @@ async fn respond(
         context,
         until,
     };
-    match ticket {
-        Some(ticket) => execute_once(node, guard, call, ticket, retain_until).await,
-        None => execute(node, guard, call).await,
-    }
+    execute_once(node, guard, call, ticket, retain_until).await
 }
 
 /// Takes a guard on the shard, waiting for it if this node is about to serve it.
 async fn enter(
     node: &Arc<Node>,
     request: &CallRequest<'_>,
-    ticket: Option<&CallTicket>,
-    until: Time,
+    ticket: &CallTicket,
 ) -> Result<ShardGuard, CallResponse> {
     // Rule C3. If the ticket names a later epoch than ours, this node is behind and will soon get the shard again.
     let take = || {
         let guard = ShardGuard::take(node, request.shard)?;
-        let epoch = ticket.map_or(guard.epoch(), |ticket| ticket.epoch);
-        (guard.epoch() == epoch || mutated(Mutant::CallsForAnyEpoch)).then_some(guard)
+        (guard.epoch() == ticket.epoch || mutated(Mutant::CallsForAnyEpoch)).then_some(guard)
     };
     if let Some(guard) = take() {
         return Ok(guard);
@@ -125,8 +107,7 @@ async fn enter(
                 routes.map.epoch(request.shard),
             );
             let is_mine = owner == Some(&node.instance);
-            let is_other_epoch = ticket.is_some_and(|ticket| ticket.epoch < epoch);
-            if routes.map.index() >= request.map && !is_mine || is_other_epoch {
+            if routes.map.index() >= request.map && !is_mine || ticket.epoch < epoch {
                 return Err(CallResponse::NotOwner {
                     owner: owner.cloned(),
                     epoch,
@@ -142,7 +123,7 @@ async fn enter(
             }
         }
     };
-    let left = until.since(node.environment.now());
+    let left = ticket.until.since(node.environment.now());
     let timeout = SHARD_WAIT_TIMEOUT.min(match mutated(Mutant::RejectionComesLate) {
         true => left,
         false => left / SHARD_WAIT_SHARE,

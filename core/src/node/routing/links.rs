@@ -17,7 +17,6 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::TransportError;
 use crate::types::events::MemberState;
 use crate::types::ids::{NodeId, PeerAddr};
-use crate::types::versions::since;
 use crate::wire::{NotSent, RpcError};
 
 /// How long a request may wait for a response before its link is checked. Shorter than a client's timeout for one attempt.
@@ -97,11 +96,7 @@ pub(super) async fn responds(node: &Node, to: &PeerAddr) -> bool {
 /// One round trip over the direct link.
 pub(crate) async fn probe(node: &Node, to: &PeerAddr) -> Result<(), RpcError> {
     let (peer, stream) = node.rpc.connect(to).await?;
-    // Protocol version 1 has no clock query, so a successful connection counts as a response.
-    if peer.version >= since::EXACT_CALLS {
-        query_clock(stream, &peer).await?;
-    }
-    Ok(())
+    query_clock(stream, &peer).await.map(drop)
 }
 
 async fn check_until_healed(node: &Node, peer: &NodeId) {
@@ -189,9 +184,7 @@ async fn find_relay<'a>(
 /// The relays to try in this round, the current one first.
 fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let (own, target) = (&node.instance.node, &peer.instance.node);
-    let supports_relays =
-        |member: &Member| node.versions.common(member.versions).unwrap_or(0) >= since::RELAYS;
-    if !supports_relays(peer) || mutated(Mutant::NeverRelays) {
+    if mutated(Mutant::NeverRelays) {
         return Vec::new();
     }
     let members = node.status.load().members.clone();
@@ -199,7 +192,7 @@ fn candidates(node: &Node, peer: &Member, round: usize) -> Vec<PeerAddr> {
     let ring = members.range(own..).chain(members.range(..own));
     let others = ring.filter(|(name, _)| *name != own && *name != target);
     let mut relays: Vec<_> = others
-        .filter(|(_, member)| member.is_present() && supports_relays(member))
+        .filter(|(_, member)| member.is_present())
         .map(|(_, member)| addr_of(member))
         .collect();
     let current = node.calls.detours().relay(target);

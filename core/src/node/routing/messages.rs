@@ -1,8 +1,8 @@
 //! The wire format of a call between nodes: one request frame, then one response frame.
 //!
-//! From protocol version 2, a request carries a [`CallTicket`] and a [`Context`](crate::types::context::Context), and a
+//! A request carries a [`CallTicket`] and a [`Context`](crate::types::context::Context), and a
 //! response carries the owner's clock reading. The stream is then pooled and reused for later calls, one at a time, unless it
-//! carried a large message. In version 1, each call has its own stream.
+//! carried a large message.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,9 +22,8 @@ pub(super) struct CallRequest<'a> {
     pub(super) body: Bytes,
     /// The map in which the caller found the owner. An owner that is behind catches up before it responds.
     pub(super) map: LogIndex,
-    /// The time left until the deadline, in microseconds. It is relative because clocks are not synchronized. From version 2 it
-    /// is the time left at the origin, which may be a client, and bounds the deadline in the ticket of every later attempt
-    /// (rule C2).
+    /// The time left at the origin, which may be a client, in microseconds. It bounds the deadline in the ticket of every later
+    /// attempt (rule C2).
     pub(super) time_left_us: u64,
 }
 
@@ -65,26 +64,15 @@ pub(super) enum CallResponse {
     NoSuchService,
     /// May have executed, possibly in part, and is no longer running. A retry might succeed.
     Interrupted(String),
-    /// Executed, at least in part, and is no longer running. A retry would fail the same way. Since version 2.
+    /// Executed, at least in part, and is no longer running. A retry would fail the same way.
     Failed(String),
-    /// This attempt was not executed: it arrived after the call had ended. Since version 2.
+    /// This attempt was not executed: it arrived after the call had ended.
     Ended,
-    /// Like [`NotServing`](Self::NotServing), with the reason. Since version 2.
+    /// Like [`NotServing`](Self::NotServing), with the reason.
     NotYetServing(String),
 }
 
-impl CallResponse {
-    /// Replaces variants that protocol version 1 does not have.
-    pub(super) fn for_version_1(self) -> Self {
-        match self {
-            Self::Failed(reason) => Self::Interrupted(reason),
-            Self::Ended | Self::NotYetServing(_) => Self::NotServing,
-            same => same,
-        }
-    }
-}
-
-/// The response frame from protocol version 2.
+/// The response frame.
 pub(super) type TimedResponse = (ClockReading, CallResponse);
 
 #[cfg(test)]
@@ -93,9 +81,8 @@ mod tests {
     use crate::types::ids::{BootId, NodeId};
     use crate::wire::encode;
 
-    /// Nodes of version 1 read and write exactly these bytes.
     #[test]
-    fn the_bytes_of_version_1_stand_still() {
+    fn the_bytes_stand_still() {
         let request = CallRequest {
             service: "s",
             shard: ShardId(3),
@@ -127,17 +114,11 @@ mod tests {
             (CallResponse::Overloaded, b"\x04"),
             (CallResponse::NoSuchService, b"\x05"),
             (CallResponse::Interrupted("i".into()), b"\x06\x01i"),
+            (CallResponse::Failed("f".into()), b"\x07\x01f"),
+            (CallResponse::Ended, b"\x08"),
+            (CallResponse::NotYetServing("w".into()), b"\x09\x01w"),
         ] {
             assert_eq!(encode(&response), bytes);
-            assert_eq!(response.clone().for_version_1(), response);
-        }
-        let new = [
-            CallResponse::Failed("f".into()),
-            CallResponse::Ended,
-            CallResponse::NotYetServing("w".into()),
-        ];
-        for response in new {
-            assert!(encode(&response.for_version_1())[0] <= 6);
         }
     }
 }

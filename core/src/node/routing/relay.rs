@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::transport::{Peer, PeerKind, Stream};
 use crate::types::ids::{Instance, NodeId, PeerAddr};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
-use crate::types::versions::{VersionRange, since};
+use crate::types::versions::VersionRange;
 use crate::wire::{self, FrameError, StreamKind, decode, encode, read_frame, write_frame};
 
 /// Timeout for setting up a relayed stream, which may need a new connection on each of its two legs.
@@ -106,9 +106,6 @@ async fn open(
     };
     let connected = node.rpc.connect_as_call(to).await;
     let (peer, mut stream) = connected.map_err(|error| error.to_string())?;
-    if peer.version < since::RELAYS {
-        return Err(format!("{} is too old to relay", peer.instance.node));
-    }
     let opened = wire::open_with(&mut stream, kind, peer.version, request).await;
     opened.map_err(|error| error.to_string())?;
     Ok(match permit {
@@ -186,7 +183,6 @@ pub(crate) async fn accept(
 ) -> Result<Option<(Peer, StreamKind, Stream)>, String> {
     let (origin, request): RelayedRequest = decode(request).ok_or("invalid relayed request")?;
     let version = node.versions.common(request.versions).ok();
-    let version = version.filter(|version| *version >= since::RELAYS);
     let version = version.ok_or("no protocol version in common with the origin")?;
     if request.target != node.instance.node || origin.node == node.instance.node {
         return Err("the relayed stream is not for this node".to_owned());
@@ -223,7 +219,6 @@ mod tests {
     use crate::types::ids::BootId;
     use crate::types::time::Time;
 
-    /// Nodes of version 4 read and write exactly these bytes.
     #[test]
     fn the_encoding_is_stable() {
         let instance = |name| Instance {

@@ -18,7 +18,6 @@ use crate::types::conditions::Effect;
 use crate::types::events::{MemberState, Role};
 use crate::types::ids::NodeId;
 use crate::types::orders::Order;
-use crate::types::versions::since;
 use crate::wire::{StreamKind, decode, encode};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +65,7 @@ pub(crate) async fn place_leader(node: Arc<Node>) {
 /// This node and the voters that are fit to replace it. `None` unless it leads, and another could be better.
 async fn measure(node: &Arc<Node>) -> Option<(Candidate, Vec<Candidate>)> {
     let (status, routes) = (node.status.load_full(), node.routes.load_full());
-    if status.role != Role::Leader || status.cluster_version < since::DISTANCES {
+    if status.role != Role::Leader {
         return None;
     }
     let voters = status

@@ -14,48 +14,43 @@ use crate::wire::{StreamKind, decode, encode};
 /// Timeout for another node's history.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The fields of a [`MapChange`] that protocol version 2 has, in their order.
-type OldChange = (
+/// The fields of a [`MapChange`] in the first list of a response.
+type Fields = (
     (LogIndex, String, u64, Option<u64>),
     [u64; 3],
     (Option<LogIndex>, usize, Vec<ShardMove>),
 );
-/// The times of the phases that version 4 has added. Their list follows that of the changes.
-type NewPhases = [u64; 2];
+/// The times of the phases of a planned move, in the second list.
+type MoveTimes = [u64; 2];
 
 /// Responds with all changes. A request with a number gets only so many, without their lists of shards.
-pub(super) fn serve(node: &Node, request: &[u8], version: u8) -> Bytes {
+pub(super) fn serve(node: &Node, request: &[u8]) -> Bytes {
     let count: Option<usize> = decode(request);
     let mut changes = node.history.latest(count.unwrap_or(usize::MAX));
     if count.is_some() {
         changes.iter_mut().for_each(|change| change.moves.clear());
     }
-    write(changes, version)
+    write(changes)
 }
 
-fn write(changes: Vec<MapChange>, version: u8) -> Bytes {
+fn write(changes: Vec<MapChange>) -> Bytes {
     let split = |change: MapChange| {
         let phases = change.phases;
-        let old = (
+        let fields = (
             (change.map, change.reason, change.at_ms, change.took_ms),
             [phases.drain_us, phases.release_us, phases.acquire_us],
             (change.superseded_by, change.moved, change.moves),
         );
-        (old, [phases.prepare_us, phases.transfer_us])
+        (fields, [phases.prepare_us, phases.transfer_us])
     };
-    let both: (Vec<OldChange>, Vec<NewPhases>) = changes.into_iter().map(split).unzip();
-    match version {
-        4.. => encode(&both),
-        _ => encode(&both.0),
-    }
+    let both: (Vec<Fields>, Vec<MoveTimes>) = changes.into_iter().map(split).unzip();
+    encode(&both)
 }
 
-/// Decodes a history of any protocol version.
 pub(crate) fn read(response: &[u8]) -> Option<Vec<MapChange>> {
-    let (old, new): (Vec<OldChange>, Vec<NewPhases>) =
-        decode(response).or_else(|| Some((decode(response)?, Vec::new())))?;
-    let join = |(old, [prepare_us, transfer_us]): (OldChange, NewPhases)| {
-        let ((map, reason, at_ms, took_ms), times, (superseded_by, moved, moves)) = old;
+    let (fields, move_times): (Vec<Fields>, Vec<MoveTimes>) = decode(response)?;
+    let join = |(fields, [prepare_us, transfer_us]): (Fields, MoveTimes)| {
+        let ((map, reason, at_ms, took_ms), times, (superseded_by, moved, moves)) = fields;
         let [drain_us, release_us, acquire_us] = times;
         let phases = PhaseTimes {
             drain_us,
@@ -75,8 +70,7 @@ pub(crate) fn read(response: &[u8]) -> Option<Vec<MapChange>> {
             moves,
         }
     };
-    let new = new.into_iter().chain(std::iter::repeat([0; 2]));
-    Some(old.into_iter().zip(new).map(join).collect())
+    Some(fields.into_iter().zip(move_times).map(join).collect())
 }
 
 /// Gives this node's latest changes the phase times of the slowest node that responds.
@@ -104,14 +98,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_peers_read_and_write_the_history_as_before() {
-        let released = b"\x01\x05\x01r\x06\x01\x07\x01\x02\x03\x00\x01\x01\x00\x01\x01b\x01\x09";
-        let mut changes = read(released).unwrap();
-        assert_eq!((changes[0].map.0, changes[0].phases.acquire_us), (5, 3));
-        changes[0].phases.prepare_us = 4;
-        assert_eq!(write(changes.clone(), 3), released[..]);
-        let newest = write(changes.clone(), 4);
-        assert_eq!(newest, [&released[..], b"\x01\x04\x00"].concat());
-        assert_eq!(read(&newest), Some(changes));
+    fn the_bytes_stand_still() {
+        let golden =
+            b"\x01\x05\x01r\x06\x01\x07\x01\x02\x03\x00\x01\x01\x00\x01\x01b\x01\x09\x01\x04\x00";
+        let changes = read(golden).unwrap();
+        let phases = changes[0].phases;
+        assert_eq!((phases.acquire_us, phases.prepare_us), (3, 4));
+        assert_eq!(write(changes), golden[..]);
     }
 }

@@ -26,7 +26,6 @@ use super::routing::{self, relay};
 use super::{Node, moves};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
-use crate::types::versions::since;
 use crate::wire::{self, Encoded, FrameError, StreamKind, decode, encode};
 pub(crate) use send::query_with;
 pub(crate) use tags::pull_tags;
@@ -163,16 +162,16 @@ async fn respond(
         | StreamKind::Relayed
         | StreamKind::Move => boxed(ready(None)),
         StreamKind::Call => Box::pin(routing::serve(node, from, request)),
-        StreamKind::Propose => boxed(proposals::serve(node, from.version, request)),
+        StreamKind::Propose => boxed(proposals::serve(node, request)),
         StreamKind::Tags => boxed(ready(Some(tags::serve(node)))),
         StreamKind::Observe => boxed(observe::serve(node, request)),
         StreamKind::ClientCall => Box::pin(routing::serve_client(node, from, request)),
         StreamKind::Weights => boxed(weights::serve(node, request)),
         StreamKind::Cordon => boxed(cordon::serve(node, from, request)),
-        StreamKind::Status => boxed(ready(Some(status::serve(node, request, from.version)))),
+        StreamKind::Status => boxed(ready(Some(encode(&status::of(node))))),
         StreamKind::Clock => boxed(ready(Some(encode(&node.clock_reading())))),
         StreamKind::Map => boxed(ready(observe::serve_map(node, request))),
-        StreamKind::History => boxed(ready(Some(history::serve(node, request, from.version)))),
+        StreamKind::History => boxed(ready(Some(history::serve(node, request)))),
         StreamKind::Order => boxed(orders::serve(node, from, request)),
         StreamKind::Leave => boxed(ready(Some(orders::leave(node)))),
         StreamKind::Events => boxed(events::serve(node, request)),
@@ -198,10 +197,7 @@ async fn respond(
     let response = response.ok_or_else(malformed)?;
     let response = response.content();
     let is_last = wire::is_last(kind, request.len()) || wire::is_last(kind, response.len());
-    let is_pooled = match kind {
-        StreamKind::Propose => from.version >= since::POOLED_PROPOSALS,
-        _ => is_call && from.version >= since::EXACT_CALLS,
-    };
+    let is_pooled = is_call || kind == StreamKind::Propose;
     let is_reused = is_pooled && !is_last;
     let send = async {
         wire::write_frame_after(&mut *stream.send, &[], response).await?;

@@ -14,7 +14,6 @@ use crate::node::Node;
 use crate::types::ids::{ClusterId, Instance, LogIndex, NodeId, PeerAddr};
 use crate::types::limits::MAX_FRAME_BYTES;
 use crate::types::shard_map::ShardMap;
-use crate::types::versions::since;
 use crate::wire::{StreamKind, decode, encode};
 
 /// How long a member waits for a change before it responds without one.
@@ -122,7 +121,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
 pub(crate) struct Report {
     pub(crate) from: Instance,
     pub(crate) leader: Option<NodeId>,
-    /// The cluster of the map. `None` while the member has no map, or if it speaks protocol version 1.
+    /// The cluster of the map. `None` while the member has no map.
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) map: Arc<ShardMap>,
 }
@@ -152,7 +151,7 @@ pub(crate) async fn poll(node: &Node, peer: &PeerAddr, previous: Option<Report>)
         report.map = Arc::new(decode_map(&map).ok()?);
     }
     // An observation does not name the cluster. That of an incarnation is fixed once it has a map, so it is asked for once.
-    if report.cluster.is_none() && report.map.shards() > 0 && member.version >= since::MAP_QUERIES {
+    if report.cluster.is_none() && report.map.shards() > 0 {
         let request = MapRequest {
             cluster: node.status.load().cluster,
             map_index: LogIndex(u64::MAX),

@@ -16,7 +16,6 @@ use crate::node::{Command, Node};
 use crate::transport::{Peer, PeerKind};
 use crate::types::ids::{NodeId, PeerAddr};
 use crate::types::orders::{Order, OrderError, Progress};
-use crate::types::versions::since;
 use crate::wire::{Rpc, StreamKind, decode, encode};
 
 /// Timeout for an order to complete: 60 s, enough to drain a node whose guards are held for too long.
@@ -65,11 +64,6 @@ async fn until_done(node: &Arc<Node>, order: &Order) -> Result<(), OrderError> {
                 let first_leader = first_leader.get_or_insert_with(|| leader.clone());
                 if has_stepped_down(order, first_leader, leader) {
                     return Ok(());
-                }
-                let members = &node.status.load().members;
-                let version = members.get(leader).map(|member| member.versions.newest);
-                if version.is_some_and(|version| version < since::ORDERS) {
-                    return Err(OrderError::OlderNodes);
                 }
                 match routes.addrs.get(leader) {
                     _ if *leader == node.instance.node => execute(node, &request).await,

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::send::query_with;
+use super::send::query;
 use crate::engine::lag::Report;
 use crate::engine::leader_placement::zone_warning;
 use crate::engine::zone_risk;
 use crate::node::{Node, Status};
-use crate::telemetry::status::{Failover, MemberStatus, NodeStatus, REQUEST, encode_for, read};
+use crate::telemetry::status::{Failover, MemberStatus, NodeStatus, REQUEST};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::collect::CollectMap;
 use crate::types::conditions::{CATCHING_UP, Condition, Effect};
@@ -293,22 +292,16 @@ pub(crate) async fn of_all(node: &Arc<Node>) -> BTreeMap<NodeId, NodeStatus> {
             node: Some(member.instance.node.clone()),
             addr: member.addr,
         };
-        let response = query_with(
+        let response = query(
             &node.rpc,
             &to,
             StreamKind::Status,
             &REQUEST,
             RESPONSE_TIMEOUT,
-            read,
         );
         Some((member.instance.node.clone(), response.await.ok()?))
     });
     let mut all: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect_map();
     all.insert(node.instance.node.clone(), of(node));
     all
-}
-
-/// Responds with the status, encoded for the requester's protocol version.
-pub(crate) fn serve(node: &Node, request: &[u8], version: u8) -> Bytes {
-    encode_for(of(node), version, request)
 }

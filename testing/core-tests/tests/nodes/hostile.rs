@@ -117,7 +117,7 @@ fn protocol_messages_of_somebody_who_is_nobody() {
         let cluster = ClusterId(1);
         for n in 1..=3 {
             let boot = world.node(n).cluster.instance().boot;
-            let ping = Message::Ping(Ping {
+            let ping = Ping {
                 cluster,
                 term: Term(1_000),
                 boot,
@@ -127,8 +127,8 @@ fn protocol_messages_of_somebody_who_is_nobody() {
                     lease: Duration::from_secs(1_000_000),
                 }),
                 dismissed: true,
-            });
-            let pong = Message::Pong(Pong {
+            };
+            let pong = Pong {
                 cluster,
                 boot,
                 stamp: Time(u64::MAX),
@@ -137,8 +137,11 @@ fn protocol_messages_of_somebody_who_is_nobody() {
                 acked: Some(LogIndex(u64::MAX)),
                 served: LogIndex(u64::MAX),
                 unacquirable: Vec::new(),
-            });
-            for message in [ping, pong] {
+            };
+            for message in [
+                Message::Ping(ping, Duration::ZERO),
+                Message::Pong(pong, Duration::ZERO),
+            ] {
                 attacker.transport.send_datagram(
                     &peer(&world, n),
                     encode_datagram(&message, funk::versions::NEWEST),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{Epoch, LogIndex};
 use crate::types::shard_map::{Assignment, AssignmentError, ShardMap};
-use crate::types::versions::{FIRST, since};
+use crate::types::versions::{FIRST, stored};
 use parts::{put_members, put_owners, put_weights};
 use symbols::{Reader, put_dictionary, put_number};
 
@@ -85,7 +85,7 @@ pub fn encode_assignment_in(
         base.owners().len() == assignment.owners.len()
             && base.weights() == assignment.weights.as_ref()
     };
-    let is_short = version >= since::SHORT_DELTAS || mutated(Mutant::ShortDeltaTooEarly);
+    let is_short = version >= stored::SHORT_DELTAS || mutated(Mutant::ShortDeltaTooEarly);
     let delta = base
         .filter(fits)
         .map(|base| delta::encode(assignment, base, is_short));
@@ -105,7 +105,7 @@ pub fn encode_assignment_in(
 /// The first protocol version that can read an encoded assignment.
 pub(crate) fn version_of(assignment: &[u8]) -> u8 {
     match assignment.first() {
-        Some(&SHORT_DELTA) => since::SHORT_DELTAS,
+        Some(&SHORT_DELTA) => stored::SHORT_DELTAS,
         _ => FIRST,
     }
 }

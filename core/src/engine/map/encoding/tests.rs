@@ -67,7 +67,7 @@ fn one_departure_from_a_thousand_nodes_takes_a_few_bytes_for_each_shard_that_mov
         .unwrap();
     nodes.remove(500);
     let next = place(&map, 0, &nodes, &BTreeSet::new());
-    let bytes = encode_assignment_in(since::SHORT_DELTAS, &next, Some(&map));
+    let bytes = encode_assignment_in(stored::SHORT_DELTAS, &next, Some(&map));
     assert!(bytes.len() < 4_096, "{} bytes", bytes.len());
     assert!(decode_assignment(&bytes, &map).unwrap() == next);
 }
@@ -79,7 +79,7 @@ fn the_bytes_of_a_short_delta_stand_still() {
         .apply_assignment(LogIndex(7), &first)
         .unwrap();
     let next = place(&map, 0, &nodes(2), &BTreeSet::new());
-    let bytes = encode_assignment_in(since::SHORT_DELTAS, &next, Some(&map));
+    let bytes = encode_assignment_in(stored::SHORT_DELTAS, &next, Some(&map));
     // Form and base; one goes, the third; none comes; two runs of one shard.
     assert_eq!(bytes[..], [2, 7, 1, 2, 0, 4, 1, 1, 0, 1, 2]);
     assert_eq!(version_of(&bytes), 3);
@@ -92,7 +92,7 @@ fn a_single_move_is_found_wherever_it_is() {
     for shard in 0..100 {
         let mut next = map.assignment();
         next.owners[shard] = WorkerId(0);
-        let bytes = encode_assignment_in(since::SHORT_DELTAS, &next, Some(&map));
+        let bytes = encode_assignment_in(stored::SHORT_DELTAS, &next, Some(&map));
         // Form and base; no member goes or comes; one run of one shard without an owner.
         assert_eq!(bytes[..], [2, 7, 0, 0, shard as u8, 1, 0]);
     }

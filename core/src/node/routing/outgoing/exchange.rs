@@ -13,14 +13,11 @@ use crate::node::routing::relay::{self, Purpose};
 use crate::node::routing::timeouts::CLOCK_QUERY_TIMEOUT;
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
-use crate::types::versions::since;
-use crate::wire::{Content, Encoded, PooledStream, RpcError, decode, decode_shared, encode};
+use crate::wire::{Encoded, PooledStream, RpcError, decode_shared};
 
 pub(super) struct Exchange<'a> {
     /// The relay, if the owner cannot be reached directly.
     pub(super) via: Option<&'a PeerAddr>,
-    /// Whether the owner deduplicates attempts. In protocol version 1 it does not.
-    pub(super) is_exact: bool,
     pub(super) is_sent: &'a mut bool,
 }
 
@@ -71,17 +68,10 @@ impl Exchange<'_> {
             let (peer, is_used) = (pooled.peer.clone(), pooled.is_used());
             let now = node.environment.now();
             let left = match &delivery.client {
-                Some(client) if peer.version >= since::EXACT_CALLS => client.left,
-                _ => delivery.until.since(now),
+                Some(client) => client.left,
+                None => delivery.until.since(now),
             };
             message.time_left_us = left.as_micros() as u64;
-            if peer.version < since::EXACT_CALLS {
-                self.is_exact = false;
-                let request = encode(&message);
-                let response = pooled.ask(Content::Plain(&request), MAX_FRAME_BYTES, self.is_sent);
-                let response = response.await.map_err(describe)?;
-                return decode(&response).ok_or_else(malformed);
-            }
             let Some(until) = node.clocks.translate(&peer.instance, now, delivery.until) else {
                 match self.via {
                     // A new relayed stream brings a fresh reading.

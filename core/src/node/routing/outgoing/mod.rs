@@ -232,8 +232,8 @@ pub(crate) async fn call(
     result
 }
 
-/// Like [`call`], on behalf of `caller`, with this node as the origin.
-pub(super) async fn call_for(
+/// Delivers a call of which this node is the origin.
+async fn call_for(
     node: &Arc<Node>,
     request: Request,
     caller: Caller,
@@ -537,7 +537,6 @@ async fn call_remote(
     let check_after = CHECK_AFTER.min(delivery.request.deadline / 2);
     let mut exchange = Exchange {
         via: via.as_ref(),
-        is_exact: true,
         is_sent: &mut progress.is_sent,
     };
     let result = {
@@ -560,7 +559,7 @@ async fn call_remote(
         }
         (Err(_), _) => links::check(node, name),
     }
-    let (is_exact, is_sent) = (exchange.is_exact, progress.is_sent);
+    let is_sent = progress.is_sent;
     if result.is_err() && !is_sent && node.open_calls.are_closed() {
         // The owner is gone too, and a node that has left does not learn of its successor.
         return Attempt::Stopped;
@@ -574,16 +573,10 @@ async fn call_remote(
             )
             .into(),
         ),
-        Err(reason) => {
-            let maybe_executed = MaybeExecuted {
-                epoch: owner.epoch,
-                reason,
-            };
-            match is_exact {
-                true => Attempt::Lost(maybe_executed),
-                false => Attempt::Interrupted(maybe_executed),
-            }
-        }
+        Err(reason) => Attempt::Lost(MaybeExecuted {
+            epoch: owner.epoch,
+            reason,
+        }),
     }
 }
 

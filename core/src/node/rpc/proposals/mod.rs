@@ -27,7 +27,6 @@ use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
 use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
-use crate::types::versions::since;
 use crate::wire::{Content, NotSent, RpcError, decode, encode};
 pub(crate) use barrier::{Barriers, barrier};
 pub(crate) use fences::settle;
@@ -41,11 +40,10 @@ const BACKOFF: Duration = Duration::from_millis(5);
 struct ProposeRequest {
     guard: Option<(ShardId, Epoch)>,
     bytes: Bytes,
-    /// The id of a guarded write or a fence. Since protocol version 2.
+    /// The id of a guarded write or a fence.
     id: Option<WriteId>,
-    /// Since protocol version 6.
     urgency: Urgency,
-    /// Appends nothing, and has no other content. Its encoding is empty. Since protocol version 7.
+    /// Appends nothing, and has no other content. Its encoding is empty.
     is_barrier: bool,
 }
 
@@ -57,32 +55,18 @@ impl ProposeRequest {
         }
     }
 
-    fn encode(&self, version: u8) -> Bytes {
-        let Self {
-            guard,
-            bytes,
-            id,
-            urgency,
-            is_barrier,
-        } = self;
-        match version {
-            _ if *is_barrier => Bytes::new(),
-            since::POOLED_PROPOSALS.. => encode(&(guard, bytes, id, urgency)),
-            since::EXACT_CALLS.. => encode(&(guard, bytes, id)),
-            _ => encode(&(guard, bytes)),
+    fn encode(&self) -> Bytes {
+        match self.is_barrier {
+            true => Bytes::new(),
+            false => encode(&(self.guard, &self.bytes, self.id, self.urgency)),
         }
     }
 
-    fn decode(request: &[u8], version: u8) -> Option<Self> {
-        if request.is_empty() && version >= since::READ_INDEX {
+    fn decode(request: &[u8]) -> Option<Self> {
+        if request.is_empty() {
             return Some(Self::barrier());
         }
-        let ((guard, bytes), rest) = postcard::take_from_bytes(request).ok()?;
-        let (id, urgency) = match version {
-            since::POOLED_PROPOSALS.. => decode(rest)?,
-            since::EXACT_CALLS.. => (decode(rest)?, Urgency::Immediate),
-            _ => rest.is_empty().then_some((None, Urgency::Immediate))?,
-        };
+        let (guard, bytes, id, urgency) = decode(request)?;
         Some(Self {
             guard,
             bytes,
@@ -103,9 +87,9 @@ enum ProposeResponse {
     Overloaded,
     /// May have been appended.
     Unknown(String),
-    /// The fence is set: the proposer's earlier writes either precede this entry or are rejected. Since version 2.
+    /// The fence is set: the proposer's earlier writes either precede this entry or are rejected.
     Settled(LogIndex),
-    /// No later entry was committed when the barrier arrived. Since version 7.
+    /// No later entry was committed when the barrier arrived.
     ReadIndex(LogIndex),
 }
 
@@ -224,11 +208,7 @@ async fn send(
         let _permit = node.rpc.acquire(to, None).await;
         loop {
             let mut stream = node.proposal_streams.checkout(to).await?;
-            let (version, is_used) = (stream.peer.version, stream.is_used());
-            if version < since::EXACT_CALLS && request.id.is_some_and(|id| id.is_fence) {
-                return Ok(None);
-            }
-            let request = request.encode(version);
+            let (request, is_used) = (request.encode(), stream.is_used());
             let response = stream.ask(Content::Plain(&request), MAX_FRAME_BYTES, &mut is_sent);
             match response.await {
                 // The stream broke while it was idle. A request that was sent is never repeated, or it could be appended twice.
@@ -236,7 +216,7 @@ async fn send(
                 Err(error) => return Err(error),
                 Ok(response) => {
                     node.proposal_streams.checkin(to, stream);
-                    return Ok(Some(response));
+                    return Ok(response);
                 }
             }
         }
@@ -246,7 +226,7 @@ async fn send(
         && is_extension_entry(&request.bytes)
         && !mutated(Mutant::CommitWaitsForFormerLeader);
     let term = is_repeated.then_some(routes.leader_term);
-    let result: Result<Option<Bytes>, RpcError> = tokio::select! {
+    let result: Result<Bytes, RpcError> = tokio::select! {
         biased;
         result = exchange => result,
         reason = abandoned(node, leader, to, term) => {
@@ -257,10 +237,8 @@ async fn send(
         }
     };
     match result {
-        Ok(Some(response)) => decode(&response)
+        Ok(response) => decode(&response)
             .unwrap_or_else(|| ProposeResponse::Unknown("its response is malformed".into())),
-        // A leader of protocol version 1 has no fences.
-        Ok(None) => ProposeResponse::Settled(LogIndex(0)),
         Err(RpcError::NotSent(_)) => ProposeResponse::NotLeader,
         Err(RpcError::Lost(reason)) => ProposeResponse::Unknown(reason.to_string()),
     }
@@ -365,8 +343,8 @@ async fn append_in(node: &Node, term: Option<Term>, request: ProposeRequest) -> 
 }
 
 /// The leader's side: serves a peer's proposal. Returns `None` if the request is invalid.
-pub(crate) async fn serve(node: &Arc<Node>, version: u8, request: &[u8]) -> Option<Bytes> {
-    let request = ProposeRequest::decode(request, version)?;
+pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
+    let request = ProposeRequest::decode(request)?;
     if request.bytes.len() > MAX_APP_ENTRY_BYTES {
         return None;
     }
@@ -384,38 +362,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_barrier_is_an_empty_request_since_version_7() {
-        assert_eq!(ProposeRequest::barrier().encode(7), "");
-        assert_eq!(
-            ProposeRequest::decode(&[], 7),
-            Some(ProposeRequest::barrier())
-        );
-        assert_eq!(ProposeRequest::decode(&[], 6), None);
-        assert_eq!(encode(&ProposeResponse::ReadIndex(LogIndex(9)))[..], [6, 9]);
-    }
-
-    #[test]
-    fn each_version_has_its_encoding_of_a_request() {
-        let request = |urgency| ProposeRequest {
+    fn the_bytes_stand_still() {
+        let write = ProposeRequest {
             guard: Some((ShardId(3), Epoch(4))),
             bytes: "x".into(),
-            urgency,
+            urgency: Urgency::Deferred,
             ..ProposeRequest::default()
         };
-        for (version, golden, urgency) in [
-            (1, &[1, 3, 4, 1, b'x'][..], Urgency::Immediate),
-            (5, &[1, 3, 4, 1, b'x', 0], Urgency::Immediate),
-            (6, &[1, 3, 4, 1, b'x', 0, 1], Urgency::Deferred),
-        ] {
-            assert_eq!(request(Urgency::Deferred).encode(version), golden);
-            assert_eq!(
-                ProposeRequest::decode(golden, version),
-                Some(request(urgency))
-            );
-            assert_eq!(
-                ProposeRequest::decode(&[golden, &[0]].concat(), version),
-                None
-            );
+        let golden = [1, 3, 4, 1, b'x', 0, 1];
+        for (request, bytes) in [(write, &golden[..]), (ProposeRequest::barrier(), &[])] {
+            assert_eq!(request.encode(), bytes);
+            assert_eq!(ProposeRequest::decode(bytes), Some(request));
+            assert_eq!(ProposeRequest::decode(&[bytes, &[0]].concat()), None);
         }
+        assert_eq!(encode(&ProposeResponse::ReadIndex(LogIndex(9)))[..], [6, 9]);
     }
 }
