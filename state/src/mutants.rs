@@ -411,6 +411,10 @@ funk::declare_mutants! {
     WarningQuotesError = "warning-quotes-error",
     /// A wait for a move into an inbox does not have it committed (rule E37).
     DeferredMoveStays = "deferred-move-stays",
+    /// An operator's repair changes a job that has moved on since it was listed (rule W22).
+    RepairIgnoresRevision = "repair-ignores-revision",
+    /// A job that has finished further steps keeps its revision (rule W22).
+    RevisionOmitsSteps = "revision-omits-steps",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
 }

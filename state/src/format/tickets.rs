@@ -184,6 +184,9 @@ pub(crate) struct LimitRecord {
     pub(crate) starts: Vec<Starts>,
     /// The key that has had the last turn.
     pub(crate) turn: Bytes,
+    /// The operator's concurrency that a pause has replaced. It follows the other fields if there is one, since protocol version 9.
+    #[serde(skip)]
+    pub(crate) before_pause: Option<u32>,
 }
 
 impl LimitRecord {
@@ -202,21 +205,33 @@ impl LimitRecord {
 
     pub(crate) fn of(content: &Content) -> Result<Self, Error> {
         let state = content.state.as_ref();
-        match state.map(|state| postcard::take_from_bytes(&state.data)) {
+        match state.map(|state| Self::decode(&state.data)) {
             None => Ok(Self::default()),
-            Some(Ok((record, []))) => Ok(record),
-            Some(_) => Err(Error::new(
+            Some(Some(record)) => Ok(record),
+            Some(None) => Err(Error::new(
                 ErrorKind::Unreadable,
                 "the record of a limit is corrupt; restore a backup",
             )),
         }
     }
 
+    fn decode(data: &[u8]) -> Option<Self> {
+        let (mut record, mut rest): (Self, _) = postcard::take_from_bytes(data).ok()?;
+        if !rest.is_empty() {
+            let (concurrency, after) = postcard::take_from_bytes(rest).ok()?;
+            (record.before_pause, rest) = (Some(concurrency), after);
+        }
+        rest.is_empty().then_some(record)
+    }
+
     /// `None` if it is empty.
     pub(crate) fn to_state(&self) -> Option<State> {
         (*self != Self::default()).then(|| State {
             version: BYTES_VERSION,
-            data: value(self),
+            data: match self.before_pause {
+                Some(concurrency) => value(&(self, concurrency)),
+                None => value(self),
+            },
         })
     }
 }
@@ -295,6 +310,7 @@ mod tests {
                 count: 2,
             }],
             turn: "t".into(),
+            before_pause: None,
         };
         let content = Content {
             state: record.to_state(),
@@ -302,7 +318,14 @@ mod tests {
         };
         let golden = b"\x06\x01\x03\0\x01\x04\x32\x01\0\0\0\x01\x01r\x01\x07\x08\x02\x01t";
         assert_eq!(content.state.as_ref().unwrap().data, &golden[..]);
-        assert_eq!(LimitRecord::of(&content), Ok(record));
+        assert_eq!(LimitRecord::of(&content).as_ref(), Ok(&record));
+        let paused = LimitRecord {
+            before_pause: Some(5),
+            ..record
+        };
+        let stored = paused.to_state().unwrap().data;
+        assert_eq!(stored, [&golden[..], b"\x05"].concat());
+        assert_eq!(LimitRecord::decode(&stored), Some(paused));
         assert_eq!(LimitRecord::key("l").0, &b"\x0fl"[..]);
     }
 

@@ -11,4 +11,6 @@ pub mod lineage;
 pub mod rerun;
 pub mod time;
 
+pub use crate::operator::jobs::repair_listed_job;
 pub use crate::operator::views;
+pub use crate::wire::JobRepair;

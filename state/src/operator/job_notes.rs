@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::export::Exported;
+use super::jobs::KEPT_REVISION;
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
 use crate::format::index::SHARD;
@@ -29,6 +30,8 @@ pub struct FailedJob {
     pub failure: String,
     /// When it was kept, in milliseconds since 1970.
     pub failed_ms: u64,
+    /// Names this failure, so that a repair cannot affect a later one.
+    pub revision: String,
     #[serde(skip)]
     key: Bytes,
 }
@@ -56,6 +59,7 @@ impl FailedJob {
             step: kept.step,
             failure: kept.reason,
             failed_ms: kept.failed_ms,
+            revision: format!("{KEPT_REVISION}{}", kept.failed_ms),
             key: entity.routing_key().unwrap_or_default(),
         }
     }

@@ -15,7 +15,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
-use crate::wire::{Inspect, JobReport};
+use crate::wire::{Inspect, JobRepair, JobReport, await_upgrade};
 
 /// A job that has not ended. As JSON it is a line of `funk state jobs --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -46,6 +46,8 @@ pub struct JobStatus {
     pub last_error: Option<String>,
     /// Its steps that queue or run under a [`Limit`](crate::Limit).
     pub limits: Vec<LimitedStep>,
+    /// Changes when the job moves on, so that a repair can name what was listed. An owner of 0.1.4 reports none.
+    pub revision: Option<String>,
 }
 
 impl JobStatus {
@@ -60,6 +62,7 @@ impl JobStatus {
             signal: wait(true),
             sleep: wait(false),
             job: report.name,
+            revision: report.revision.map(|revision| format!("{revision:016x}")),
             running: report.is_running,
             attempt: report.attempt,
             step: report.step,
@@ -207,11 +210,53 @@ impl EntityClient {
         range: Range<Bytes>,
     ) -> Result<(Vec<JobStatus>, Range<Bytes>), Error> {
         let response = self.call_inspector(address, Inspect::Jobs(range)).await?;
-        let (mut reports, rest, tickets): (Vec<JobReport>, _, Vec<_>) =
-            super::export::decode(&response)?;
+        let ((mut reports, rest, tickets), revisions): ((Vec<JobReport>, _, Vec<_>), _) =
+            postcard::take_from_bytes(&response)
+                .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
+        // An owner of 0.1.4 sends none.
+        let revisions: Vec<_> = postcard::from_bytes(revisions).unwrap_or_default();
+        let mut revisions = revisions.into_iter();
         for (report, own) in reports.iter_mut().zip(tickets) {
-            report.tickets = own;
+            (report.tickets, report.revision) = (own, revisions.next().flatten());
         }
         Ok((reports.into_iter().map(JobStatus::new).collect(), rest))
     }
+}
+
+/// Begins the revision of a kept job. The time of its failure follows.
+pub(super) const KEPT_REVISION: &str = "failed-";
+
+/// Repairs a job only if it still has the revision with which it was listed (rule W22). Returns whether it had.
+pub async fn repair_listed_job(
+    client: &EntityClient,
+    (kind, key, job): (&str, Bytes, &str),
+    revision: &str,
+    repair: JobRepair,
+) -> Result<bool, Error> {
+    let invalid =
+        |_| Error::invalid("this is no `revision` that `funk state jobs --json` has printed");
+    let (kind, job) = (kind.to_owned(), job.to_owned());
+    let call = match (revision.strip_prefix(KEPT_REVISION), repair) {
+        (Some(_), JobRepair::Abort(_)) => {
+            return Err(Error::invalid(
+                "a kept job has ended, so it cannot be compensated; resume it first",
+            ));
+        }
+        (Some(failed_ms), repair) => Inspect::EndFailure {
+            kind,
+            job,
+            failed_ms: failed_ms.parse().map_err(invalid)?,
+            resumes: repair == JobRepair::Retry,
+        },
+        (None, repair) => Inspect::RepairJob {
+            kind,
+            job,
+            revision: u64::from_str_radix(revision, 16).map_err(invalid)?,
+            repair,
+        },
+    };
+    client
+        .inspect(&Address::Key(key), call)
+        .await
+        .map_err(await_upgrade)
 }

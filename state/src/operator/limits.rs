@@ -9,8 +9,8 @@ use crate::format::index::SHARD;
 use crate::format::tickets::{Ticket, TicketState};
 use crate::types::error::Error;
 use crate::types::step_limit::LimitNumbers;
-use crate::wire::Call;
 use crate::wire::limits::{LimitCall, LimitReport};
+use crate::wire::{Call, await_upgrade};
 
 /// The state of a [`Limit`](crate::Limit). As JSON it is a line of `funk state limits --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -104,6 +104,17 @@ impl EntityClient {
     /// As for [`override_limit`](Self::override_limit).
     pub async fn reset_limit(&self, name: &str) -> Result<(), Error> {
         self.change_limit(name, None).await
+    }
+
+    /// Ends a pause. The overrides from before it apply again, also that of the concurrency.
+    ///
+    /// # Errors
+    ///
+    /// As for [`override_limit`](Self::override_limit), or if the owner of the limits runs 0.1.4.
+    pub async fn resume_limit(&self, name: &str) -> Result<(), Error> {
+        let call = LimitCall::Resume(name.to_owned());
+        let response = self.send(request(call), TIMEOUT).await;
+        response.map(drop).map_err(await_upgrade)
     }
 
     async fn change_limit(&self, name: &str, numbers: Option<LimitNumbers>) -> Result<(), Error> {

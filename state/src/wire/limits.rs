@@ -23,6 +23,8 @@ pub(crate) enum LimitCall {
     Override(String, Option<LimitNumbers>),
     /// For tests: lets the period of the rate pass.
     Refill(String),
+    /// Ends a pause, and keeps the other overrides. Since 0.2.0.
+    Resume(String),
 }
 
 /// The limits whose tickets have changed, each with the newest numbers among those.

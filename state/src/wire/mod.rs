@@ -294,6 +294,24 @@ pub(crate) enum Inspect {
     Revision(String, bool),
     /// Responds with whether the entity still had the revision, and so was repaired.
     Repair(String, repair::Repair),
+    /// Responds with whether the job still had the revision, and so was repaired (rule W22).
+    RepairJob {
+        kind: String,
+        job: String,
+        revision: u64,
+        repair: JobRepair,
+    },
+}
+
+/// What an operator does to a job. Encoded by position: append only.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum JobRepair {
+    /// It also resumes a kept job.
+    Retry,
+    /// It also discards a kept job.
+    Cancel,
+    /// Runs the handler of its failure, with this reason.
+    Abort(String),
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -318,6 +336,9 @@ pub(crate) struct JobReport {
     /// Each with its step.
     #[serde(skip)]
     pub(crate) tickets: Vec<(String, Ticket)>,
+    /// `None` from an owner of 0.1.4.
+    #[serde(skip)]
+    pub(crate) revision: Option<u64>,
 }
 
 /// Leaves room for appends.

@@ -17,6 +17,7 @@ use crate::format::job_notes::List;
 use crate::format::key_type::KeyType;
 use crate::format::keys::prefixed;
 use crate::format::record::{Content, Record, RecordKey};
+use crate::format::rejected;
 use crate::operator::export::{Exported, FailingTimer, decode};
 use crate::operator::job_notes::{FailedJob, UnreadSignals};
 use crate::operator::jobs::JobStatus;
@@ -175,6 +176,41 @@ pub async fn inboxes(
     let page = scan(client, &Address::Shard(shard), range, cursor).await?;
     Ok(page.filter_map(|(key, value)| {
         Inbox::of(&RecordKey(key), &Record::decode(&value).ok()?.content)
+    }))
+}
+
+/// An entity that keeps rejected messages.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Rejecting {
+    #[serde(flatten)]
+    pub entity: Exported,
+    pub rejected: u64,
+}
+
+/// Those among the next entities of a shard that keep rejected messages.
+pub async fn rejecting(
+    client: &EntityClient,
+    shard: ShardId,
+    cursor: &str,
+) -> Result<Page<Rejecting>, Error> {
+    // A large entity has its head in a second record.
+    let rests = all_of(KeyType::Rest);
+    let (range, next) = match key_at(cursor)? < rests.start {
+        true => (all_of(KeyType::Entity), Some(cursor_at(&rests.start))),
+        false => (rests, None),
+    };
+    let mut page = scan(client, &Address::Shard(shard), range, cursor).await?;
+    page.next = page.next.or(next);
+    let now_ms = client.environment().wall_nanos() / 1_000_000;
+    Ok(page.filter_map(|(key, value)| {
+        let content = Record::decode(&value).ok()?.content;
+        let map = content.head().maps.get(rejected::MAP);
+        Some(Rejecting {
+            // Each message has two rows.
+            rejected: map.filter(|_| !content.is_expired(now_ms))?.len() / 2,
+            entity: line(&RecordKey(key).unit(), None),
+        })
     }))
 }
 

@@ -7,7 +7,7 @@ use funk::OwnedShard;
 use futures_util::future::try_join_all;
 
 use super::Inspector;
-use super::jobs::Repair;
+use super::jobs::Expected;
 use crate::engine::Access;
 use crate::engine::rows::Row;
 use crate::format::head::Head;
@@ -20,7 +20,7 @@ use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::Error;
 use crate::types::position::Position;
-use crate::wire::{Discarded, Import, Inspect, encode};
+use crate::wire::{Discarded, Import, Inspect, JobRepair, encode};
 
 /// So many messages fit one transaction, whatever their receiver's key.
 const ROWS_PER_PAGE: usize = 128;
@@ -46,9 +46,9 @@ impl Inspector {
         key: &[u8],
         call: Inspect,
     ) -> Result<Bytes, Error> {
-        let repair = |kind: String, job: String, how, failed_ms| async move {
+        let repair = |kind: String, job: String, how, expected| async move {
             let entity = RecordKey::checked(&kind, key)?;
-            self.repair_job(owned, &entity, &job, how, failed_ms).await
+            self.repair_job(owned, &entity, &job, how, expected).await
         };
         match call {
             Inspect::Scan(range) => Ok(encode(&self.first_rows(owned, range).await?)),
@@ -61,7 +61,8 @@ impl Inspector {
                 let jobs = rows.into_iter().map(|row| self.report_job(owned, row));
                 let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
                 let tickets = Vec::from_iter(jobs.iter().map(|job| &job.tickets));
-                Ok(encode(&(&jobs, rest, tickets)))
+                let revisions = Vec::from_iter(jobs.iter().map(|job| job.revision));
+                Ok(encode(&(&jobs, rest, tickets, revisions)))
             }
             Inspect::Retry(kind) => {
                 self.unblock(owned, &RecordKey::checked(&kind, key)?, None)
@@ -77,10 +78,14 @@ impl Inspector {
                     .await?;
                 Ok(encode(&discarded))
             }
-            Inspect::RetryJob(kind, job) => repair(kind, job, Repair::Retry, None).await,
-            Inspect::CancelJob(kind, job) => repair(kind, job, Repair::Cancel, None).await,
+            Inspect::RetryJob(kind, job) => {
+                repair(kind, job, JobRepair::Retry, Expected::Any).await
+            }
+            Inspect::CancelJob(kind, job) => {
+                repair(kind, job, JobRepair::Cancel, Expected::Any).await
+            }
             Inspect::AbortJob(kind, job, reason) => {
-                repair(kind, job, Repair::Abort(reason), None).await
+                repair(kind, job, JobRepair::Abort(reason), Expected::Any).await
             }
             Inspect::EndFailure {
                 kind,
@@ -89,12 +94,18 @@ impl Inspector {
                 resumes,
             } => {
                 let how = if resumes {
-                    Repair::Retry
+                    JobRepair::Retry
                 } else {
-                    Repair::Cancel
+                    JobRepair::Cancel
                 };
-                repair(kind, job, how, Some(failed_ms)).await
+                repair(kind, job, how, Expected::KeptSince(failed_ms)).await
             }
+            Inspect::RepairJob {
+                kind,
+                job,
+                revision,
+                repair: how,
+            } => repair(kind, job, how, Expected::Revision(revision)).await,
             Inspect::RepeatTimer(kind, name, rule) => {
                 self.kinds.by_name(&kind)?;
                 let mut transaction =

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Inspector;
 use crate::engine::jobs::lifecycle::Phase;
@@ -9,27 +10,60 @@ use crate::engine::jobs::record::JobRecord;
 use crate::engine::rows::Row;
 use crate::format::feed::changes::TRACES;
 use crate::format::key_type::KeyType;
-use crate::format::keys::last_number;
+use crate::format::keys::{last_number, successor};
 use crate::format::record::{Record, RecordKey};
 use crate::format::steps::{Deadline, Source, wait_row};
+use crate::mutants::{Mutant, mutated};
+use crate::shell::records::reads::Layers;
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::changes::JobChange;
 use crate::shell::transaction::{Commit, Transaction};
+use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
-use crate::wire::{JobReport, encode};
+use crate::wire::{JobRepair, JobReport, encode};
 
-#[derive(PartialEq)]
-pub(super) enum Repair {
-    /// It also resumes a kept job.
-    Retry,
-    /// It also discards a kept job.
-    Cancel,
-    /// With the reason.
-    Abort(String),
+/// What a job must be, or a repair leaves it alone.
+pub(super) enum Expected {
+    Any,
+    /// Kept since the failure at this time (rule W14).
+    KeptSince(u64),
+    /// Running or waiting, with this revision (rule W22).
+    Revision(u64),
+}
+
+/// Rule W22. It changes when the job moves on, but not when it only fails again in the same place.
+async fn revision(
+    reader: &Reader<'_>,
+    job: &str,
+    record: &JobRecord,
+    running_step: Option<&str>,
+) -> Result<u64, Error> {
+    let id = reader.head.jobs.get(job).map(|id| id.0);
+    // A job that waits gets a new id before it does anything else.
+    let place = match reader.head.waits.contains_key(job) || mutated(Mutant::RevisionOmitsSteps) {
+        true => None,
+        false => {
+            let is_failing = record.timer.failures > 0;
+            let failed_step = record.progress.step.as_deref();
+            let step = if is_failing {
+                failed_step
+            } else {
+                running_step
+            };
+            Some((is_failing, step, reader.count_outcomes(job).await?))
+        }
+    };
+    Ok(xxh3_64(&encode(&(id, place))))
 }
 
 impl Inspector {
+    /// `None` unless an attempt runs. It has the step that the attempt has last begun.
+    fn running_step(&self, record: &RecordKey) -> Option<Option<String>> {
+        let attempt = self.scheduler.running.attempt(record)?;
+        Some(attempt.read(|state| state.last_step().map(str::to_owned)))
+    }
+
     /// `None` if the job has lost the id of this record.
     pub(super) async fn report_job(
         &self,
@@ -42,20 +76,24 @@ impl Inspector {
             return Ok(None);
         };
         let record = JobRecord::of(&Record::decode(&value).unwrap_or_default().content);
-        let running = self.scheduler.running.attempt(&job);
+        let running = self.running_step(&job);
+        let (is_running, running_step) = (running.is_some(), running.flatten());
+        let failed_step = record.progress.step.clone();
+        // An attempt has no step while it replays, and the job is still where it has failed.
+        let failed_step = failed_step.filter(|_| !is_running || record.timer.failures > 0);
         let mut report = JobReport {
             entity: entity.clone(),
             name: String::new(),
             timer: record.timer,
-            is_running: running.is_some(),
+            is_running,
             attempt: record.attempt(),
-            step: running.map_or(record.progress.step, |running| {
-                running.read(|state| state.last_step().map(str::to_owned))
-            }),
+            step: running_step.clone().or(failed_step),
             wait: None,
             failure: None,
-            last_error: record.progress.error,
+            last_error: record.progress.error.clone(),
             tickets: Vec::new(),
+            // It stays if the entity cannot be read. A repair then fails with that error.
+            revision: Some(0),
         };
         let named = async {
             let content = self.records.snapshot(owned, &entity).await?;
@@ -87,6 +125,8 @@ impl Inspector {
                 (report.step, report.last_error) = (Some(step), begun.error);
             }
             report.failure = reader.failure(name).await?;
+            report.revision =
+                Some(revision(&reader, name, &record, running_step.as_deref()).await?);
             Ok::<_, Error>(true)
         };
         match named.await {
@@ -100,31 +140,56 @@ impl Inspector {
         Ok(Some(report))
     }
 
-    /// Responds with whether there was such a job. With `failed_ms`, it must be kept since that failure (rule W14).
+    /// The revision of a job that runs or waits, under its entity's lock.
+    async fn locked_revision(&self, reader: &Reader<'_>, job: &str) -> Result<Option<u64>, Error> {
+        let Some(id) = reader.head.jobs.get(job) else {
+            return Ok(None);
+        };
+        let key = reader.key.part(KeyType::Job, &id.0.to_be_bytes());
+        let mut scan = Scan::new(reader.owned.shard, key.0.clone()..successor(&key.0), 1);
+        let read = self
+            .records
+            .read_step(reader.owned, &mut scan, Layers::default());
+        let stored = read
+            .await?
+            .pop()
+            .and_then(|(_, value)| Record::decode(&value).ok());
+        let record = JobRecord::of(&stored.unwrap_or_default().content);
+        let step = self.running_step(&key).flatten();
+        revision(reader, job, &record, step.as_deref())
+            .await
+            .map(Some)
+    }
+
+    /// Responds with whether the job was there as expected.
     pub(super) async fn repair_job(
         &self,
         owned: OwnedShard,
         entity: &RecordKey,
         job: &str,
-        repair: Repair,
-        failed_ms: Option<u64>,
+        repair: JobRepair,
+        expected: Expected,
     ) -> Result<Bytes, Error> {
         let mut transaction = Transaction::open(&self.records, owned, entity, None).await?;
         let head = transaction.draft().content.head();
         let kept_ms = head.kept.get(job).map(|kept| kept.failed_ms);
-        let is_found = match (failed_ms, &repair) {
-            (Some(_), _) => kept_ms == failed_ms,
-            (None, Repair::Abort(_)) => head.jobs.contains_key(job),
-            (None, _) => head.jobs.contains_key(job) || kept_ms.is_some(),
+        let is_found = match (expected, &repair) {
+            (Expected::KeptSince(failed_ms), _) => kept_ms == Some(failed_ms),
+            (Expected::Revision(revision), _) if !mutated(Mutant::RepairIgnoresRevision) => {
+                let reader = transaction.draft().reader(&self.records);
+                self.locked_revision(&reader, job).await? == Some(revision)
+            }
+            (_, JobRepair::Abort(_)) => head.jobs.contains_key(job),
+            _ => head.jobs.contains_key(job) || kept_ms.is_some(),
         };
         let mut steps = transaction.draft_mut().steps(&self.records);
-        let cancels = is_found && repair == Repair::Cancel;
+        let cancels = is_found && repair == JobRepair::Cancel;
         match repair {
             _ if !is_found => {}
-            Repair::Cancel => steps.writer.change_job(job, JobChange::Cancel),
-            Repair::Abort(reason) => _ = steps.fail_job(job, &reason).await?,
-            Repair::Retry if kept_ms.is_some() => _ = steps.resume_job(job).await?,
-            Repair::Retry => {
+            JobRepair::Cancel => steps.writer.change_job(job, JobChange::Cancel),
+            JobRepair::Abort(reason) => _ = steps.fail_job(job, &reason).await?,
+            JobRepair::Retry if kept_ms.is_some() => _ = steps.resume_job(job).await?,
+            JobRepair::Retry => {
                 steps.skip_backoffs(job, None).await?;
                 // The handler of a failure must not change what a resumption forgets.
                 if steps.phase(job).await? == Phase::Running {

@@ -84,12 +84,29 @@ impl Limits {
             LimitCall::Override(limit, numbers) => {
                 numbers.map_or(Ok(()), |numbers| numbers.check(true))?;
                 let amend = |round: &mut Round| {
-                    let own = &mut round.record.overridden;
+                    let (own, before_pause) =
+                        (&mut round.record.overridden, &mut round.record.before_pause);
+                    *before_pause = match numbers.map(|new| new.concurrency) {
+                        Some(Some(0)) if own.concurrency != Some(0) => {
+                            own.concurrency.filter(|_| self.gateway.is_upgraded())
+                        }
+                        Some(Some(0) | None) => *before_pause,
+                        _ => None,
+                    };
                     *own = numbers.map_or_else(LimitNumbers::default, |new| new.or(*own));
                 };
                 self.amend(owned, limit.clone(), amend).await?;
                 let set = serde_json::to_string(&numbers).expect("plain data always encodes");
                 tracing::warn!(node = %self.node.name(), limit, %set, "an operator has changed a limit");
+            }
+            LimitCall::Resume(limit) => {
+                let resume = |Round { record, .. }: &mut Round| {
+                    if record.overridden.concurrency == Some(0) {
+                        record.overridden.concurrency = record.before_pause.take();
+                    }
+                };
+                self.amend(owned, limit.clone(), resume).await?;
+                tracing::warn!(node = %self.node.name(), limit, "an operator has resumed a limit");
             }
             LimitCall::Refill(limit) => {
                 self.records.barrier().await?;

@@ -1,7 +1,10 @@
 //! Rule W14: a failure is compensated or kept.
 
 use funk_state::backup::IfNotEmpty;
-use funk_state::{BoxError, FailedJob, GiveUp, Job, JobOutcome, RetryPolicy, StepOptions, StepTry};
+use funk_state::internal::{JobRepair, repair_listed_job};
+use funk_state::{
+    BoxError, FailedJob, GiveUp, Job, JobOutcome, JobStatus, RetryPolicy, StepOptions, StepTry,
+};
 use futures_util::TryStreamExt;
 
 use super::steps::{HOUR, effect, effects, order, outside, program};
@@ -63,6 +66,73 @@ fn w14_a_job_that_runs_out_of_attempts_is_kept_and_resumes_where_it_has_failed()
         assert_eq!(ran, ["card", "charge", &ran[2], &ran[2], &ran[2]]);
         assert!(!world.client.resume_failed_job(&failed).await.unwrap());
         until(async || world.warning("jobs-failed").is_none()).await;
+    });
+}
+
+impl World {
+    async fn cancel_listed(&self, revision: &str) -> bool {
+        let job = ("room", "a".into(), "order");
+        let cancelled = repair_listed_job(&self.client, job, revision, JobRepair::Cancel);
+        cancelled.await.unwrap()
+    }
+}
+
+#[test]
+fn w22_a_repair_leaves_a_job_alone_that_has_moved_on_since_it_was_listed() {
+    on_both_stores(async |mut world| {
+        program(async |job| {
+            job.wait_for::<u64>("payment", HOUR).await?;
+            for name in ["charge", "pack"] {
+                let slow = async |_| {
+                    sleep(5_000).await;
+                    outside(name, ()).await
+                };
+                job.step(name, slow).await?;
+            }
+            job.step("ship", |_| fail("ship", "the carrier is down"))
+                .await
+        });
+        world.order().await;
+        let mut listed = world.await_wait("payment").await;
+        assert!(world.signal("payment", 1).await);
+        for step in ["charge", "pack", "ship"] {
+            let is_there = |job: &JobStatus| {
+                job.step.as_deref() == Some(step) && (step != "ship" || job.failures > 0)
+            };
+            let next = world.await_job(is_there).await;
+            assert!(
+                !world.cancel_listed(&listed.revision.unwrap()).await,
+                "{step}"
+            );
+            listed = next;
+        }
+        // Neither further failures nor another owner move it on.
+        world
+            .await_job(|job| job.failures > listed.failures + 1)
+            .await;
+        world.crash_owner().await;
+        assert!(world.cancel_listed(listed.revision.as_ref().unwrap()).await);
+        world.await_no_job().await;
+        assert!(!world.cancel_listed(&listed.revision.unwrap()).await);
+    });
+}
+
+#[test]
+fn w22_a_job_that_is_started_anew_has_another_revision_in_the_same_wait() {
+    simulate(async {
+        let world = World::with(without_compensation).await;
+        program(async |job| {
+            job.wait_for::<u64>("payment", HOUR)
+                .await
+                .map(drop)
+                .map_err(Into::into)
+        });
+        world.order().await;
+        let first = world.await_wait("payment").await;
+        world.order().await;
+        let second = world.await_wait("payment").await;
+        assert!(!world.cancel_listed(&first.revision.unwrap()).await);
+        assert!(world.cancel_listed(&second.revision.unwrap()).await);
     });
 }
 

@@ -16,6 +16,17 @@ use crate::types::limits::{MAX_RACE_SOURCES, MAX_STEP_ERROR_BYTES, MAX_STEPS};
 use crate::types::retry::shortened;
 
 impl Reader<'_> {
+    /// The number of a job's rows, without the marks and errors that its retries write and delete (rule W22).
+    pub(crate) async fn count_outcomes(&self, job: &str) -> Result<u64, Error> {
+        let Some(map) = self.head.steps(job) else {
+            return Ok(0);
+        };
+        // The errors directly follow the marks, and `0` follows `/`.
+        let of_tries = Items::all().from(BEGUN).before("error0");
+        let of_tries = self.items(&map_of(job), &of_tries, ROWS_PER_COMMIT).await?;
+        Ok(map.len().saturating_sub(of_tries.len() as u64))
+    }
+
     /// A step that has failed, and waits for its retry.
     pub(crate) async fn failing_step(
         &self,
