@@ -63,7 +63,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<u8, Failure> {
         confirm(&found)?;
     }
     let done = match &arguments.backup_dir {
-        Some(folder) => force_new_cluster_with_backup_in(&arguments.data_dir, None, folder),
+        Some(folder) => force_new_cluster_with_backup_in(&arguments.data_dir, folder),
         None => force_new_cluster_of_any(&arguments.data_dir),
     };
     let done = done.map_err(|error| match error {

@@ -1,4 +1,4 @@
-//! Checkpoints of the extension's state: when they are written, and what must be durable before (rules D1, D4 and D7).
+//! Checkpoints of the extension's state: when they are written, and what must be durable before (rules D1 and D4).
 
 use std::io;
 use std::sync::Arc;
@@ -47,14 +47,6 @@ impl Checkpoints {
         .await
     }
 
-    /// Call with the cluster's protocol version whenever it may have changed.
-    pub(super) fn set_version(&self, version: u8) {
-        self.volume.raise_version(version);
-        if mutated(Mutant::MigratesBeforeUpgrade) {
-            self.volume.set_upgraded();
-        }
-    }
-
     /// Makes everything durable that the state includes now, if it has a file or `may_create` one. An error stops the node.
     pub(super) async fn write(&self, may_create: bool) -> io::Result<()> {
         // Spawned, because a checkpoint that has begun must not be cancelled.
@@ -81,7 +73,7 @@ impl Checkpoints {
     pub(super) async fn run(self) {
         loop {
             self.volume.checkpoint_requested().await;
-            if self.write(self.volume.wants_file()).await.is_err() {
+            if self.write(self.volume.is_durable()).await.is_err() {
                 return;
             }
         }

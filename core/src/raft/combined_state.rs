@@ -215,7 +215,7 @@ impl Write for Counted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::extension_state::{Checkpoint, Export, Import};
+    use crate::raft::extension_state::{Checkpoint, Export};
     use crate::types::ids::Epoch;
     use crate::wal::volume::Volume;
     use std::sync::Mutex;
@@ -271,12 +271,8 @@ mod tests {
             None
         }
 
-        fn export(&self) -> Option<Arc<dyn Export>> {
+        fn export(&self) -> Option<Export> {
             None
-        }
-
-        fn import(&self) -> io::Result<Box<dyn Import>> {
-            Err(io::ErrorKind::Unsupported.into())
         }
     }
 

@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 use super::LocalMember;
 use super::log_store::{SavedSnapshot, Stores};
 use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
-use super::transfer::Transfers;
 use super::types::{LogId, Metrics};
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
@@ -261,13 +260,8 @@ pub(super) async fn run(local: Arc<LocalMember>, stores: Stores, keep: u64) {
         let covered = snapshot.and_then(|snapshot| snapshot.index.checked_sub(keep));
         if let Some(covered) = covered {
             // An update in place needs the log only for its last round, however large the state is.
-            let is_in_place = local
-                .transfers
-                .as_ref()
-                .is_some_and(Transfers::are_in_place);
             let size = stores.snapshot().map_or(0, |snapshot| snapshot.data.len());
-            let size =
-                (size + if is_in_place { 0 } else { stored }).min(MAX_LOG_BYTES as u64) as usize;
+            let size = size.min(MAX_LOG_BYTES as u64) as usize;
             let retention = (2 * size)
                 .clamp(LOG_RETENTION_BYTES, MAX_LOG_BYTES / 2)
                 .min(allowance)

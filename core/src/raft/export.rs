@@ -46,7 +46,7 @@ impl RaftHandle {
                 }
             };
             if let Some(export) = export {
-                export.save(&Volume::offline(files.clone()))?;
+                export(&Volume::offline(files.clone()))?;
             }
             durable::write(&files, &owner.identity(store), image).map(|_| ())
         };

@@ -3,7 +3,6 @@
 //! It keeps a file in the data directory, and a raft snapshot only refers to that. `docs/internals/disk.md` has the rules.
 
 use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -17,6 +16,9 @@ pub type ExtensionSnapshot = Box<dyn Fn(&mut dyn io::Write) -> io::Result<()> + 
 
 /// Writes the changes that were in memory when it began. Blocks.
 pub type Checkpoint = Box<dyn FnOnce() -> io::Result<()> + Send>;
+
+/// Writes the state, as it was when the export began, as the file of another volume. Blocks.
+pub type Export = Box<dyn FnOnce(&Volume) -> io::Result<()> + Send>;
 
 /// Like [`ReplicatedState`](crate::ReplicatedState), with a file. Any error stops the node.
 ///
@@ -50,10 +52,7 @@ pub trait ExtensionState: Send + Sync + 'static {
     fn begin_checkpoint(&self, may_create: bool) -> Option<Checkpoint>;
 
     /// The state as it is now, if it has a file.
-    fn export(&self) -> Option<Arc<dyn Export>>;
-
-    /// Begins to receive the pages of another node's export. Blocks.
-    fn import(&self) -> io::Result<Box<dyn Import>>;
+    fn export(&self) -> Option<Export>;
 
     /// Begins to bring a member's state up to date in place (rule D13). `None` if that is not possible now.
     fn begin_update(&self, _member: &NodeId) -> Option<Box<dyn Update>> {
@@ -92,32 +91,4 @@ pub enum Received {
     NeedsCheckpoint,
     /// The request cannot be decoded.
     Malformed,
-}
-
-/// A state at one point of the log.
-pub trait Export: Send + Sync {
-    /// Two exports with the same end have the same content.
-    fn end(&self) -> LogIndex;
-
-    /// The page that follows a cursor. The first cursor is empty. `None` if the export must be dropped, to protect the disk. Blocks.
-    fn page(&self, cursor: &[u8]) -> io::Result<Option<Page>>;
-
-    /// Writes it as the file of another volume. Blocks.
-    fn save(&self, volume: &Volume) -> io::Result<()>;
-}
-
-/// A part of an [`Export`].
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Page {
-    /// At most a few megabytes.
-    pub bytes: Bytes,
-    /// The cursor of the next page, unless this is the last.
-    pub next: Option<Bytes>,
-}
-
-/// A state that is being received. Dropping it discards its pages.
-pub trait Import: Send {
-    /// Stores the next page. The last one makes the received state the node's own, unless that is further ahead. Returns `false`
-    /// for a malformed page. Blocks.
-    fn push(&mut self, page: &Page) -> io::Result<bool>;
 }

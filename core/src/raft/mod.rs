@@ -16,7 +16,7 @@
 //! | [`state_machine`], [`application`] | apply entries to the shard maps and, on another thread, to the application's state |
 //! | [`snapshot`] | the contents and storage of a snapshot |
 //! | [`combined_state`], [`extension_state`] | the application's state and that of `funk-state`, side by side |
-//! | [`checkpoints`], [`transfer`], [`update`] | the extension's state: when it is written to its file, and how it reaches a member |
+//! | [`checkpoints`], [`transfer`] | the extension's state: when it is written to its file, and how it reaches a member |
 //! | [`propose`] | appends entries on the leader |
 //! | [`network`], [`deferral`] | outgoing RPCs, and which of them wait for the next one |
 //! | [`delivery`] | the tasks that send snapshots, with or without a quorum |
@@ -84,7 +84,6 @@ mod state_machine;
 mod timers;
 mod transfer;
 mod types;
-mod update;
 
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "the world's clock, not a node's")]

@@ -419,7 +419,7 @@ impl Client {
             ..
         } = &self.network;
         let end = LogIndex(snapshot_number(&snapshot.meta));
-        if let Some(transfers) = transfers.as_ref().filter(|own| own.are_in_place()) {
+        if let Some(transfers) = transfers.as_ref().filter(|own| own.are_needed()) {
             transfers.update(self, receivers, vote, end, ttl).await?;
             let purged = transfers.checkpoints.stores.purged();
             let kept = receivers
@@ -431,13 +431,8 @@ impl Client {
                     "there is a newer snapshot",
                 )));
             }
-            return Ok(receivers.begin(&self.target, snapshot));
         }
-        let sending = receivers.begin(&self.target, snapshot);
-        if let Some(transfers) = transfers {
-            transfers.send(self, vote, end, ttl).await?;
-        }
-        Ok(sending)
+        Ok(receivers.begin(&self.target, snapshot))
     }
 
     async fn send_snapshot(

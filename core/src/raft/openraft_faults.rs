@@ -16,7 +16,7 @@
 //! | The core may report a failed state machine as an ordinary stop. | The node runs on without raft. | `record_fatal` |
 //! | A membership with an empty set of voters is accepted. | No quorum exists. | [`format`](mod@super::format) |
 //!
-//! Rule R5 ([`serve`](super::serve)) guards against leaders of earlier releases. In their openraft, a stream of an earlier term may
+//! Rule R5 ([`serve`](super::serve)) guards against a fault that openraft has had: a stream of an earlier term
 //! read the commit index of a later one.
 //!
 //! # Left to openraft

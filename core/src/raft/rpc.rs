@@ -8,7 +8,6 @@ use openraft::raft::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::extension_state::Page;
 use super::format;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::types::ids::{ClusterId, LogIndex, RaftId};
@@ -36,7 +35,7 @@ pub(super) enum Call {
     Snapshot(SnapshotChunk),
     /// Carries the sender's log status, and the reply carries the receiver's (rule P6).
     RollbackCheck(LogStatus),
-    Transfer(TransferPart),
+    Transfer(TransferQuery),
     Update(UpdatePart),
 }
 
@@ -50,27 +49,24 @@ pub(super) struct UpdatePart {
     pub(super) request: Bytes,
 }
 
-/// A part of the extension's state. Without a page, it queries how much the receiver has.
+/// Asks whether the extension's state needs an update.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct TransferPart {
+pub(super) struct TransferQuery {
     #[serde(with = "format")]
     pub(super) vote: Vote,
     /// The least end of a state from which the leader's snapshot can continue.
     pub(super) needed: LogIndex,
-    pub(super) page: Option<(TransferPosition, Page)>,
+    pub(super) page: Option<Unused>,
 }
 
-/// Names a page: its export by the end, and its place there.
+/// An `Option` of this is always `None`, and keeps the byte that the encoding has at its place.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct TransferPosition {
-    pub(super) end: LogIndex,
-    pub(super) cursor: Bytes,
-}
+pub(super) enum Unused {}
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum TransferReply {
-    /// The page that the receiver needs next, if it has received any.
-    Continue(Option<TransferPosition>),
+    /// The receiver needs an update.
+    Continue(Option<Unused>),
     /// The receiver's durable state has reached the needed end.
     Complete,
 }

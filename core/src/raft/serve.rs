@@ -147,10 +147,10 @@ impl LocalMember {
                     .map_err(stopped)?;
                 Ok(Reply::TransferLeader(response))
             }
-            Call::Transfer(part) => {
+            Call::Transfer(query) => {
                 self.fix(&request.cluster)?;
-                let transfers = self.transfers_for(&part.vote)?;
-                into_reply(transfers.receive(part).await)
+                let transfers = self.transfers_for(&query.vote)?;
+                into_reply(transfers.receive_query(query).await)
             }
             Call::Update(part) => {
                 self.fix(&request.cluster)?;

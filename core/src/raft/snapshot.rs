@@ -209,6 +209,15 @@ impl SnapshotData {
         }
     }
 
+    /// The cluster's protocol version, which begins the snapshot.
+    pub(super) async fn version(&self) -> Option<u8> {
+        let head = self.read(0).await.ok()?;
+        head.strip_prefix(&[UNFINISHED])
+            .unwrap_or(&head)
+            .first()
+            .copied()
+    }
+
     /// Reads up to [`SNAPSHOT_CHUNK_BYTES`] from `offset`. The result is empty only at the end.
     pub(super) async fn read(&self, offset: u64) -> io::Result<Bytes> {
         match self {

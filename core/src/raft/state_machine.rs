@@ -158,12 +158,6 @@ impl StateMachine {
         self.application.mark(index, is_owner);
     }
 
-    fn publish_version(&self) {
-        if let Some(checkpoints) = &self.checkpoints {
-            checkpoints.set_version(self.replicated.version);
-        }
-    }
-
     async fn wait_if_starting(&mut self) -> io::Result<()> {
         match self.has_started.load(Ordering::Relaxed) {
             true => Ok(()),
@@ -236,7 +230,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let applied = self.apply_all(entries, &mut due).await;
         // If an entry fails, those before it are still applied.
         let end = self.last_applied.map_or(0, |last| last.index + 1);
-        self.publish_version();
         self.application.apply(due, end);
         applied?;
         self.wait_if_starting().await
@@ -301,7 +294,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         self.stores.save_snapshot(kept).await?;
         self.replicated = replicated.clone();
-        self.publish_version();
         self.membership = meta.last_membership.clone();
         self.last_applied = meta.last_log_id;
         let end = meta.last_log_id.map_or(0, |last| last.index + 1);

@@ -1,49 +1,41 @@
-//! Sends the extension's state to a member, ahead of a snapshot that only refers to it (rule D3).
+//! Brings a member's extension state up to date in place, ahead of a snapshot that only refers to it (rules D3 and D13).
 //!
-//! This file has the transfer of protocol version 6, and what [`update`](super::update) shares with it. The leader reads pages from an
-//! export, and the member writes them to a new file. After a lost connection the transfer continues from the member's cursor.
+//! The extension decides what is sent. This file carries its requests, and keeps the log for the member during the last round.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::network::RPCTypes;
 
 use super::LocalMember;
 use super::checkpoints::{Checkpoints, blocking};
 use super::combined_state::NO_EXTENSION;
-use super::extension_state::{Export, Import, Page};
+use super::compaction::{Receivers, Sending};
+use super::extension_state::{Received, Step, Update};
 use super::network::{Client, unexpected_reply, unreachable};
-use super::rpc::{Call, Rejection, Reply, TransferPart, TransferPosition, TransferReply};
+use super::rpc::{Call, Rejection, Reply, TransferQuery, TransferReply, UpdatePart};
 use super::snapshot::SNAPSHOT_RESUME_TIMEOUT;
 use super::types::{RpcError, Vote};
-use super::update::Updates;
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, RaftId, Term};
 use crate::types::time::Time;
 
-/// The export for each member, and when it was last used. It keeps the file from reusing blocks, so it must expire.
-type Exports = BTreeMap<RaftId, (Arc<dyn Export>, Time)>;
-
 /// The transfers of one raft member, in both directions. Clones share them.
 #[derive(Clone)]
 pub(super) struct Transfers {
     pub(super) checkpoints: Checkpoints,
-    exports: Arc<Mutex<Exports>>,
-    pub(super) updates: Updates,
-    /// Locked only by blocking jobs, or without waiting.
-    incoming: Arc<Mutex<Option<Incoming>>>,
+    /// The updates that a lost connection has interrupted, each with the time of that.
+    interrupted: Arc<Mutex<BTreeMap<RaftId, (Session, Time)>>>,
 }
 
-struct Incoming {
-    import: Box<dyn Import>,
-    position: TransferPosition,
-    /// When the latest page arrived.
-    since: Time,
+struct Session {
+    update: Box<dyn Update>,
+    /// Keeps the log for the member, from the last round on.
+    kept_log: Option<Sending>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -54,158 +46,125 @@ impl Transfers {
     pub(super) fn new(checkpoints: Checkpoints) -> Self {
         Self {
             checkpoints,
-            exports: Arc::default(),
-            updates: Updates::default(),
-            incoming: Arc::default(),
+            interrupted: Arc::default(),
         }
     }
 
-    /// Drops the transfers that have made no progress for a while.
+    /// Drops the updates that have made no progress for a while.
     pub(super) fn expire(&self, now: Time) {
-        self.updates.expire(now);
-        lock(&self.exports).retain(|_, (_, used)| now < *used + SNAPSHOT_RESUME_TIMEOUT);
-        if let Ok(mut incoming) = self.incoming.try_lock() {
-            incoming.take_if(|incoming| now >= incoming.since + SNAPSHOT_RESUME_TIMEOUT);
-        }
+        lock(&self.interrupted).retain(|_, (_, since)| now < *since + SNAPSHOT_RESUME_TIMEOUT);
+    }
+
+    /// Whether the state has a file. Otherwise the snapshot holds all of it.
+    pub(super) fn are_needed(&self) -> bool {
+        self.checkpoints.state.stored_bytes().is_some()
     }
 
     /// Returns once the member has durably stored a state that includes the entries before `snapshot_end`.
-    pub(super) async fn send(
+    pub(super) async fn update(
         &self,
         client: &Client,
+        receivers: &Receivers,
         vote: &Vote,
         snapshot_end: LogIndex,
         ttl: Duration,
     ) -> Result<(), RpcError> {
-        let state = &self.checkpoints.state;
-        if state.stored_bytes().is_none() {
-            return Ok(());
-        }
-        let (needed, to) = (state.end().min(snapshot_end), client.target());
-        let send = async |page| {
-            let call = Call::Transfer(TransferPart {
+        let Checkpoints {
+            state,
+            volume,
+            stores,
+            ..
+        } = &self.checkpoints;
+        let needed = state.end().min(snapshot_end);
+        let member = client.target();
+        // Ask first, so that no changes are recorded for a member that is down.
+        let query = Call::Transfer(TransferQuery {
+            vote: vote.clone(),
+            needed,
+            page: None,
+        });
+        let reply = client.call(query, RPCTypes::InstallSnapshot, ttl).await?;
+        let interrupted = lock(&self.interrupted).remove(member);
+        let mut session = match (reply, interrupted) {
+            (Reply::Transfer(TransferReply::Complete), _) => return Ok(()),
+            (_, Some((session, _))) => session,
+            (_, None) => Session {
+                update: state
+                    .begin_update(&member.node)
+                    .ok_or_else(|| unreachable("the leader's entities are incomplete"))?,
+                kept_log: None,
+            },
+        };
+        let mut reply: Option<bytes::Bytes> = None;
+        loop {
+            // Read before the step, so that the snapshot is not newer than the state that the member will get.
+            let snapshot = stores.snapshot();
+            let (mut update, taken) = (session.update, reply.take());
+            let stepped = blocking(move || Ok((update.next(taken.as_deref())?, update))).await;
+            let step;
+            // An error stops this node, so that nothing corrupt is sent (rule D5).
+            (step, session.update) = stepped
+                .inspect_err(|error| volume.fail(error))
+                .map_err(unreachable)?;
+            let request = match step {
+                Step::Send(request) => request,
+                Step::KeepLog => {
+                    session.kept_log = snapshot.map(|snapshot| receivers.begin(member, snapshot));
+                    continue;
+                }
+                Step::Abandon => {
+                    return Err(unreachable("the update of the entities begins again"));
+                }
+            };
+            let call = Call::Update(UpdatePart {
                 vote: vote.clone(),
                 needed,
-                page,
+                request,
             });
-            match client.call(call, RPCTypes::InstallSnapshot, ttl).await? {
-                Reply::Transfer(reply) => Ok(reply),
-                _ => Err(unexpected_reply()),
-            }
-        };
-        // Ask first, so that a member that is down holds no export.
-        let TransferReply::Continue(received) = send(None).await? else {
-            return Ok(());
-        };
-        let earlier = lock(&self.exports).remove(to).map(|(export, _)| export);
-        let export = earlier.filter(|export| export.end() >= needed);
-        let export = export.or_else(|| state.export());
-        let export = export.ok_or_else(|| unreachable("the state was replaced"))?;
-        let end = export.end();
-        let resumed = received.filter(|received| received.end == end);
-        let mut cursor = resumed.map_or_else(Bytes::new, |resumed| resumed.cursor);
-        tracing::info!(%to, resumes = !cursor.is_empty(), "sending the entities to a member");
-        let mut page = self.read(&export, Some(cursor.clone())).await?;
-        while let Some(current) = page {
-            if self
-                .checkpoints
-                .stores
-                .purged()
-                .is_some_and(|purged| purged.index >= snapshot_end.0)
-            {
-                return Err(unreachable("the log no longer continues from the snapshot"));
-            }
-            let now = Environment::current().now();
-            lock(&self.exports).insert(to.clone(), (export.clone(), now));
-            let next = current.next.clone();
-            let sent = send(Some((TransferPosition { end, cursor }, current)));
-            let (reply, following) = tokio::join!(biased; sent, self.read(&export, next.clone()));
-            match reply? {
-                TransferReply::Complete => {
-                    lock(&self.exports).remove(to);
-                    return Ok(());
-                }
-                TransferReply::Continue(Some(at)) if Some(&at.cursor) == next.as_ref() => {
-                    (cursor, page) = (at.cursor, following?);
-                }
-                TransferReply::Continue(_) => break,
-            }
-        }
-        Err(unreachable("the member has lost its part of the entities"))
-    }
-
-    /// An error stops this node, so that nothing corrupt is sent (rule D5).
-    async fn read(
-        &self,
-        export: &Arc<dyn Export>,
-        cursor: Option<Bytes>,
-    ) -> Result<Option<Page>, RpcError> {
-        let Some(cursor) = cursor else {
-            return Ok(None);
-        };
-        let export = export.clone();
-        let page = blocking(move || export.page(&cursor)).await;
-        let page = page.inspect_err(|error| self.checkpoints.volume.fail(error));
-        if let Some(page) = page.map_err(unreachable)? {
-            return Ok(Some(page));
-        }
-        let reason = "a transfer of the entities was abandoned, because it makes their file grow and the disk is nearly full";
-        tracing::warn!("{reason}; free some space, or reduce the writes");
-        lock(&self.exports).clear();
-        Err(unreachable(reason))
-    }
-
-    /// Stores the page if it is the next one. Returns the position that follows, or `None` for a malformed page. Blocks.
-    fn store(
-        &self,
-        page: Option<(TransferPosition, Page)>,
-        now: Time,
-    ) -> io::Result<Option<TransferReply>> {
-        let mut slot = lock(&self.incoming);
-        if let Some((position, page)) = page {
-            let is_next = slot.as_ref().is_some_and(|own| own.position == position);
-            if !is_next && position.cursor.is_empty() {
-                *slot = None;
-                *slot = Some(Incoming {
-                    import: self.checkpoints.state.import()?,
-                    position: position.clone(),
-                    since: now,
-                });
-            }
-            if let Some(mut incoming) = slot.take_if(|own| own.position == position) {
-                if !incoming.import.push(&page)? {
-                    return Ok(None);
-                }
-                if let Some(next) = page.next {
-                    (incoming.position.cursor, incoming.since) = (next, now);
-                    *slot = Some(incoming);
+            match client.call(call, RPCTypes::InstallSnapshot, ttl).await {
+                Ok(Reply::Update(bytes)) => reply = Some(bytes),
+                Ok(Reply::Transfer(TransferReply::Complete)) => return Ok(()),
+                Ok(_) => return Err(unexpected_reply()),
+                Err(error) => {
+                    let now = Environment::current().now();
+                    lock(&self.interrupted).insert(member.clone(), (session, now));
+                    return Err(error);
                 }
             }
         }
-        let position = slot.as_ref().map(|own| own.position.clone());
-        Ok(Some(TransferReply::Continue(position)))
     }
 
-    /// Returns `None` for a malformed page.
-    pub(super) async fn receive(&self, part: TransferPart) -> io::Result<Option<Reply>> {
+    /// Returns `None` for a malformed request.
+    pub(super) async fn receive_update(&self, part: UpdatePart) -> io::Result<Option<Reply>> {
         let Checkpoints { state, volume, .. } = &self.checkpoints;
-        if state.end() < part.needed {
-            let (environment, delay) = (Environment::current(), volume.delay());
-            if !delay.is_zero() {
-                environment.sleep(delay).await;
-            }
-            let (transfers, now) = (self.clone(), environment.now());
-            let stored = blocking(move || transfers.store(part.page, now)).await;
-            let reply = stored.inspect_err(|error| volume.fail(error))?;
-            if state.end() < part.needed {
-                return Ok(reply.map(Reply::Transfer));
+        if !volume.delay().is_zero() {
+            Environment::current().sleep(volume.delay()).await;
+        }
+        while state.end() < part.needed {
+            let (receiver, request) = (state.clone(), part.request.clone());
+            let received = blocking(move || receiver.receive_update(&request)).await;
+            match received.inspect_err(|error| volume.fail(error))? {
+                Received::Reply(reply) if state.end() < part.needed => {
+                    return Ok(Some(Reply::Update(reply)));
+                }
+                Received::Reply(_) => {}
+                Received::NeedsCheckpoint => self.checkpoints.write(true).await?,
+                Received::Malformed => return Ok(None),
             }
         }
         self.complete().await.map(Some)
     }
 
+    /// Replies whether this member needs an update.
+    pub(super) async fn receive_query(&self, query: TransferQuery) -> io::Result<Option<Reply>> {
+        match self.checkpoints.state.end() < query.needed {
+            true => Ok(Some(Reply::Transfer(TransferReply::Continue(None)))),
+            false => self.complete().await.map(Some),
+        }
+    }
+
     /// Returns the reply of a member whose state has reached the needed end.
-    pub(super) async fn complete(&self) -> io::Result<Reply> {
+    async fn complete(&self) -> io::Result<Reply> {
         // The snapshot will replace the entries, so having applied them is not enough.
         if !mutated(Mutant::TransferAcknowledgedFromMemory) {
             self.checkpoints.write(true).await?;

@@ -27,7 +27,7 @@ pub use crate::raft::recover::{RecoverError, Recovered};
 /// earlier attempt has left that). It is unchanged unless this returns success. Blocks the thread meanwhile.
 ///
 /// A recovery does not change the file `entities`. The copy [omits it](Recovered::omits_entities) if it would leave the node short of
-/// space. [`force_new_cluster_with_backup_in`] makes a complete copy on another disk.
+/// space. `funk recover --backup-dir` makes a complete copy on another disk.
 pub fn force_new_cluster(
     dir: &Path,
     state: Box<dyn ReplicatedState>,
@@ -38,20 +38,20 @@ pub fn force_new_cluster(
 /// Like [`force_new_cluster`], for a program that does not know the application's state, such as `funk recover`.
 ///
 /// The application's snapshot is kept as it is, together with the entries after it. The node applies these when it starts,
-/// before anything else. A node that speaks only protocol version 1 cannot do that, and fails to start.
+/// before anything else.
 pub fn force_new_cluster_of_any(dir: &Path) -> Result<Recovered, RecoverError> {
     recover(dir, None, None)
 }
 
-/// Like [`force_new_cluster`], or without a `state` like [`force_new_cluster_of_any`], but makes the copy in the existing `folder`.
+/// For `funk recover`: like [`force_new_cluster_of_any`], but makes the copy in the existing `folder`.
 ///
 /// That copy has all files. If they do not fit, this fails with [`RecoverError::Backup`].
+#[doc(hidden)]
 pub fn force_new_cluster_with_backup_in(
     dir: &Path,
-    state: Option<Box<dyn ReplicatedState>>,
     folder: &Path,
 ) -> Result<Recovered, RecoverError> {
-    recover(dir, state, Some(folder))
+    recover(dir, None, Some(folder))
 }
 
 /// The same on a simulated disk, without a backup.

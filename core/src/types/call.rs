@@ -210,14 +210,6 @@ impl CallError {
             | Self::TooLarge { .. } => false,
         }
     }
-
-    /// The same as [`is_retryable`](Self::is_retryable), which is the better name.
-    ///
-    /// It is `false` for `NoSuchService`, `NoSuchShard` and `TooLarge` although those requests were not executed either, so that
-    /// a retry loop ends on them. To learn whether a request was certainly not executed, use `!may_be_executed()`.
-    pub fn is_not_executed(&self) -> bool {
-        self.is_retryable()
-    }
 }
 
 fn too_large(max: &usize) -> &'static str {
@@ -312,7 +304,6 @@ mod tests {
             for error in errors {
                 assert_eq!(error.may_be_executed(), may_be_executed, "{error:?}");
                 assert_eq!(error.is_retryable(), is_retryable, "{error:?}");
-                assert_eq!(error.is_not_executed(), is_retryable, "{error:?}");
             }
         }
     }

@@ -58,7 +58,7 @@ pub const MAX_CALLS_TO_PEER: usize = 3_072;
 /// leaves capacity for the others.
 pub const MAX_CALLS_TO_SERVICE: usize = 2_048;
 /// Maximum number of byte streams that a node has open to one peer, such as those of forwarded WebSockets and HTTP bodies. They
-/// do not count as calls, except towards a peer of protocol version 3 or older, which gets [`MAX_CALLS_TO_SERVICE`] of them.
+/// do not count as calls.
 pub const MAX_STREAMS_TO_PEER: usize = 20_480;
 /// Maximum number of calls that a node remembers in order to detect duplicates: one for each call that its callers
 /// recently had in flight at once. Beyond it calls are rejected as [`Overloaded`](crate::CallError::Overloaded).

@@ -37,24 +37,6 @@ pub(crate) mod stored {
 /// The versions that a peer may lack. Delete each, with its branches, when [`OLDEST`] reaches it.
 #[doc(hidden)]
 pub mod since {
-    /// Entities have rows: collections, messages and jobs.
-    pub const ENTITY_ROWS: u8 = 5;
-    /// Nodes with entities compare their wall clocks.
-    pub const CLOCK_COMPARISON: u8 = 5;
-    /// Records have sections: indexes, steps and repeating timers.
-    pub const ENTITY_SECTIONS: u8 = 6;
-    /// A node with the log store needs no call to notice its messages.
-    pub const WAKES_FROM_LOG: u8 = 6;
-    /// The log store may be in a file (rule D7).
-    pub const ENTITY_FILE: u8 = 6;
-    /// The log store's file has format 2. It is updated and compacted in place (rules D13 and D18).
-    pub const UPDATES_IN_PLACE: u8 = 7;
-    /// Jobs store the errors of steps, races, events and results (rules W6 to W10). Indexes skip entities, and count.
-    pub const WORKFLOWS: u8 = 7;
-    /// A leader confirms its commit index without an entry (rule R7).
-    pub const READ_INDEX: u8 = 7;
-    /// Failed jobs are kept, a start waits for a compensation, and unread signals are handed back (`docs/internals/steps.md`).
-    pub const KEPT_JOBS: u8 = 8;
     /// All that release 0.2.0 sends or stores and 0.1.4 cannot read. `docs/internals/versions.md` lists it.
     pub const RELEASE_0_2: u8 = 9;
 }
@@ -110,16 +92,34 @@ impl fmt::Display for VersionRange {
 
 /// Two nodes have no version in common.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "no version of the protocol in common: this node speaks {ours}, the other one {theirs}; upgrade {}, by way of a \
-     release that speaks versions of both",
-    if self.ours.newest < self.theirs.newest { "this node" } else { "the other one" }
-)]
+#[error("{NO_COMMON_VERSION}: this node speaks {ours}, the other one {theirs}; {}", self.advice())]
 pub struct NoCommonVersion {
     /// The versions that the node reporting the error speaks.
     pub ours: VersionRange,
     /// The versions that its peer speaks.
     pub theirs: VersionRange,
+}
+
+/// The beginning of that error in every release. A peer that refuses a connection sends its reason only as text.
+pub(crate) const NO_COMMON_VERSION: &str = "no version of the protocol in common";
+
+/// What to do about running nodes that are too old for this release.
+pub(crate) fn ways_to_upgrade() -> String {
+    format!(
+        "either do a rolling upgrade to {OLDEST_RELEASE} first, or stop all nodes and then start them with this release; see \
+         docs/operating/upgrades.md"
+    )
+}
+
+impl NoCommonVersion {
+    fn advice(&self) -> String {
+        match self.ours.newest < self.theirs.newest {
+            true => {
+                "upgrade this node, by way of a release that speaks versions of both".to_owned()
+            }
+            false => format!("upgrade the other one: {}", ways_to_upgrade()),
+        }
+    }
 }
 
 #[cfg(test)]

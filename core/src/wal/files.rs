@@ -60,6 +60,11 @@ pub trait Files: Send + Sync + Debug + 'static {
     fn pins_extents(&self) -> bool {
         false
     }
+
+    /// Whether the entities get no file, so that snapshots hold them. A simulated disk uses it to prepare a migration (rule D7).
+    fn keeps_entities_in_memory(&self) -> bool {
+        false
+    }
 }
 
 /// The size of a file system, in bytes.

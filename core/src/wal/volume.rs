@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::Notify;
@@ -11,7 +11,6 @@ use tokio::sync::Notify;
 use super::files::{File, Files, Space};
 use super::{StorageError, sync_dir};
 use crate::runtime::{Environment, Worker};
-use crate::types::versions::since;
 
 /// The file's name. It has no store id, so that a recovery can keep the file.
 pub const FILE: &str = "entities";
@@ -64,8 +63,6 @@ struct Shared {
     is_closed: RwLock<bool>,
     /// Whether it is closed or has failed.
     is_stopped: AtomicBool,
-    /// The cluster's protocol version, as far as it is known.
-    version: AtomicU8,
     /// Whether a task writes the requested checkpoints.
     has_checkpoint_task: AtomicBool,
     known_space: Mutex<Option<Space>>,
@@ -100,7 +97,6 @@ impl Volume {
             environment: Environment::current().ordinary(),
             is_closed: RwLock::new(false),
             is_stopped: AtomicBool::new(false),
-            version: AtomicU8::new(0),
             has_checkpoint_task: AtomicBool::new(false),
             known_space: Mutex::default(),
             checkpoint: Notify::new(),
@@ -114,28 +110,6 @@ impl Volume {
     /// Whether it is on a disk. A node without a data directory has one in memory, for a state that it receives.
     pub fn is_durable(&self) -> bool {
         self.0.is_durable
-    }
-
-    /// Whether the state should move to a file: the volume is durable, and no node can go back to an older release (rule D7).
-    pub fn wants_file(&self) -> bool {
-        self.0.is_durable && self.version() >= since::ENTITY_FILE
-    }
-
-    /// Notes that all nodes can keep the state in a file.
-    pub fn set_upgraded(&self) {
-        self.raise_version(since::ENTITY_FILE);
-    }
-
-    /// The cluster's protocol version, as far as it is known.
-    pub fn version(&self) -> u8 {
-        self.0.version.load(Relaxed)
-    }
-
-    /// Notes that the cluster has at least this protocol version. A new version may call for a migration, which is a checkpoint.
-    pub fn raise_version(&self, version: u8) {
-        if self.0.version.fetch_max(version, Relaxed) < version && version >= since::ENTITY_FILE {
-            self.request_checkpoint();
-        }
     }
 
     /// Notes whether a task writes the requested checkpoints.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::Router;
-use funk::versions::VersionRange;
 use funk::{Cluster, NodeId};
 use funk_http::OWNER;
 use funk_quic::{Authority, QuicConfig, QuicTransport};
@@ -19,7 +18,7 @@ use crate::world::PATIENCE;
 mod chat;
 
 /// Nodes that are connected by QUIC.
-pub(crate) async fn clusters(count: usize, versions: VersionRange) -> Vec<Cluster> {
+pub(crate) async fn clusters(count: usize) -> Vec<Cluster> {
     let authority = Authority::new().unwrap();
     let transports: Vec<_> = (1..=count)
         .map(|n| {
@@ -44,7 +43,6 @@ pub(crate) async fn clusters(count: usize, versions: VersionRange) -> Vec<Cluste
             .storage(funk::Storage::memory())
             // The application holds the guards of these sockets, so any expiry would cut them off (rule S6).
             .timing(funk::Timing::wan())
-            .versions(versions)
             .start();
         nodes.push(cluster.await.unwrap());
     }
@@ -53,7 +51,7 @@ pub(crate) async fn clusters(count: usize, versions: VersionRange) -> Vec<Cluste
 
 async fn start(count: usize) -> Vec<(Cluster, std::net::SocketAddr)> {
     let mut nodes = Vec::new();
-    for cluster in clusters(count, VersionRange::SPOKEN).await {
+    for cluster in clusters(count).await {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let app = Router::new().fallback_service(chat::rooms(&cluster));

@@ -10,7 +10,6 @@ use axum::routing::{get, post};
 use bytes::Bytes;
 use funk::Cluster;
 use funk::limits::MAX_CALLS_TO_SERVICE;
-use funk::versions::VersionRange;
 use funk_http::{BoxError, EXECUTED, ShardLayer, Sharded, WHOLE_BYTES, key};
 use funk_quic::QuicConfig;
 use futures_util::StreamExt;
@@ -89,8 +88,8 @@ struct Pair {
 }
 
 impl Pair {
-    async fn start(newest: u8) -> Self {
-        let clusters = clusters(2, VersionRange { oldest: 1, newest }).await;
+    async fn start() -> Self {
+        let clusters = clusters(2).await;
         let written = Written::default();
         let released = Arc::new(Notify::new());
         let large = post(large_download).with_state(released.clone());
@@ -172,28 +171,9 @@ async fn soon(test: impl Future<Output = ()>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beyond_the_limit_of_an_older_peer_connections_are_rejected_and_bodies_pass() {
-    soon(async {
-        let pair = Pair::start(3).await;
-        let mut sockets = pair.connect_idle(MAX_CALLS_TO_SERVICE * 80 / 100).await;
-        let path = format!("/echo/{}", pair.key);
-        let rejected = request_upgrade(&pair.origin, &path).await;
-        assert_eq!(rejected.status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(rejected.headers()[EXECUTED], "no");
-        pair.round_trip(4 * WHOLE_BYTES).await;
-        sockets.truncate(10);
-        while request_upgrade(&pair.origin, &path).await.status() == StatusCode::SERVICE_UNAVAILABLE
-        {
-        }
-        pair.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_frees_unread_responses_beyond_its_budget() {
     soon(async {
-        let pair = Pair::start(funk::versions::NEWEST).await;
+        let pair = Pair::start().await;
         let mut unread = Vec::new();
         for _ in 0..3 {
             let request = Request::post(format!("/large/{}", pair.key)).body(body(""));
@@ -211,7 +191,7 @@ async fn connections_that_are_unread_or_idle_stall_nothing_else() {
     // Without flow control of their own, 16 connections fill the window that all streams between two nodes share.
     const EACH: usize = 20;
     soon(async {
-        let pair = Pair::start(funk::versions::NEWEST).await;
+        let pair = Pair::start().await;
         let mut unread = Vec::new();
         for _ in 0..EACH {
             let request = Request::post(format!("/download/{}", pair.key)).body(body(""));

@@ -275,24 +275,6 @@ pub(super) fn v1_the_version_rises_once_every_member_and_owner_speaks_it() {
     }
 }
 
-/// Version 3 has a shorter form of proposals, which a cluster with an older node does not use.
-pub(super) fn v1_proposals_are_written_so_that_every_member_can_read_them() {
-    for (newest, written) in [(2, 1), (3, 3)] {
-        let mut harness = Harness::new(3, 3);
-        harness.upgrade(1, funk::versions::VersionRange { oldest: 1, newest });
-        harness.run(ms(1_000));
-        harness.elect(0);
-        harness.run(ms(1_000));
-        harness.kill(2);
-        harness.run(ms(1_000));
-        assert_eq!(harness.owned(2), 0);
-        let log = harness.log.iter().map(|(_, _, message)| message);
-        let proposals =
-            log.filter(|message| matches!(message, LogMessage::ProposedShardMap { .. }));
-        assert_eq!(proposals.map(LogMessage::version).max(), Some(written));
-    }
-}
-
 /// A leader of many nodes lets pongs wait for its next round of pings, but not the one that ends a hand-over.
 pub(super) fn p2_the_last_acknowledgement_is_acted_on_at_once_however_many_came_before() {
     let mut harness = Harness::new(48, 48);

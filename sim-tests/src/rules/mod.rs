@@ -130,7 +130,6 @@ rules! {
         p2_the_last_acknowledgement_is_acted_on_at_once_however_many_came_before,
         p5_a_new_leader_supersedes_what_it_finds_pending,
         i3_an_entry_under_an_older_token_has_no_effect,
-        v1_proposals_are_written_so_that_every_member_can_read_them,
         v1_the_version_rises_once_every_member_and_owner_speaks_it;
     membership: m1_a_refused_change_is_asked_for_again_but_not_at_once,
         m2_a_voter_that_leaves_stays_where_the_others_alone_would_be_no_quorum,

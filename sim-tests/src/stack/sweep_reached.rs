@@ -77,6 +77,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "entity timers fired",
     "entity disks nearly filled",
     "entity stores migrated",
+    "entity files of format 1 opened",
     "entity transfers begun",
     "queries compared with the states",
     "queries rejected during a build",

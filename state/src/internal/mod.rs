@@ -13,4 +13,5 @@ pub mod time;
 
 pub use crate::operator::jobs::repair_listed_job;
 pub use crate::operator::views;
+pub use crate::store::disk::format_1::rewrite_in_format_1;
 pub use crate::wire::JobRepair;

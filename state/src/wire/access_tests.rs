@@ -226,7 +226,7 @@ async fn c9_each_request_needs_its_certificate() {
     let mut clients = Vec::new();
     for certificate in [Certificate::Operator, Certificate::Client] {
         for node in [owner.local_addr(), gateway.local_addr()] {
-            for newest in 1..=PROTOCOL_VERSION {
+            for newest in funk::versions::OLDEST..=PROTOCOL_VERSION {
                 let inner = bind(&authority, certificate, "cli");
                 let transport = Arc::new(Restricted {
                     inner,

@@ -3,7 +3,6 @@
 use funk::store::files::Files;
 use funk::store::sim_disk::Unsynced;
 use funk::store::volume::{FILE, PARTIAL_MARK};
-use funk::versions::VersionRange;
 use funk::{StartError, Storage, StorageError};
 use funk_state::ErrorKind;
 
@@ -55,19 +54,6 @@ fn is_partial(world: &World, n: u16) -> bool {
     world.disks[&n].look(PARTIAL_MARK).is_some()
 }
 
-/// The bytes in the file that this node is receiving.
-fn draft(world: &World, n: u16) -> Option<(String, usize)> {
-    let names = world.disks[&n].list().unwrap();
-    let name = names
-        .into_iter()
-        .find(|name| name.starts_with("entities-"))?;
-    let bytes = world.disks[&n]
-        .look(&name)?
-        .into_iter()
-        .filter(|byte| *byte == b'x');
-    Some((name, bytes.count()))
-}
-
 #[test]
 fn d1_all_nodes_lose_power_after_snapshots() {
     simulate(async {
@@ -88,40 +74,6 @@ fn d1_all_nodes_lose_power_after_snapshots() {
             world.start_all().await;
             assert_all(&world, round).await;
         }
-    });
-}
-
-#[test]
-fn d3_a_transfer_of_version_6_resumes_after_a_lost_connection() {
-    simulate(async {
-        let old = VersionRange {
-            oldest: 1,
-            newest: 6,
-        };
-        let mut world = World::new(|_| Some(counters()));
-        world.describe = Box::new(move |_, builder| builder.snapshot_every(15).versions(old));
-        world.start_all().await;
-        add_to_all(&world).await;
-        world.disks.entry(4).or_default().slow_down(ms(30));
-        world.start(4).await;
-        until(async || draft(&world, 4).is_some_and(|(_, bytes)| bytes > 0)).await;
-        world.network.isolate(addr(4));
-        let shown = await_reason(&world, 4, "store-transfer").await;
-        assert!(shown.contains("% of 1 MiB"), "{shown}");
-        let (name, _) = draft(&world, 4).unwrap();
-        add_to_all(&world).await;
-        world.network.heal_all();
-        until(async || {
-            assert!(
-                draft(&world, 4).is_none_or(|(own, _)| own == name),
-                "it has begun again"
-            );
-            has_file(&world, 4)
-        })
-        .await;
-        world.settle().await;
-        assert_all(&world, 2).await;
-        until(async || reason(&world, 4, "store-transfer").is_none()).await;
     });
 }
 
@@ -326,20 +278,23 @@ fn a_missing_file_is_corruption() {
 }
 
 #[test]
-fn d7_entities_move_to_their_file_once_all_nodes_are_upgraded() {
+fn d7_entities_move_from_snapshots_to_their_file_at_a_start() {
     simulate(async {
-        let old = VersionRange {
-            oldest: 1,
-            newest: 5,
-        };
         let mut world = World::new(|_| Some(counters()));
-        world.describe = Box::new(move |_, builder| builder.snapshot_every(15).versions(old));
-        world.start_all().await;
         world.describe = Box::new(|_, builder| builder.snapshot_every(15));
         for n in 1..=3 {
+            world
+                .disks
+                .entry(n)
+                .or_default()
+                .keep_entities_in_memory(true);
+        }
+        world.start_all().await;
+        for n in 1..=3 {
             add_to_all(&world).await;
-            assert!(!(1..=3).any(|n| has_file(&world, n)));
+            assert!(!has_file(&world, n));
             world.stop(n).await;
+            world.disks[&n].keep_entities_in_memory(false);
             world.start(n).await;
             world.settle().await;
         }

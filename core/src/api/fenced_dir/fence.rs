@@ -14,7 +14,6 @@ use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 
 use super::mount::{Paths, if_exists};
-use super::token_file::TokenFile;
 use super::{FencedError, check_token, io_error};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::Epoch;
@@ -27,7 +26,6 @@ const REVOKE_ATTEMPTS: usize = 3;
 /// One operation on a file.
 pub(super) struct Fence {
     paths: Paths,
-    token_file: TokenFile,
     token: Epoch,
     stage: String,
 }
@@ -41,16 +39,15 @@ struct Entry {
 
 impl Fence {
     /// `id` tells the operation from others with the same token.
-    pub(super) fn new(paths: Paths, token_file: TokenFile, token: Epoch, id: u64) -> Self {
+    pub(super) fn new(paths: Paths, token: Epoch, id: u64) -> Self {
         Self {
             paths,
-            token_file,
             token,
             stage: format!("{}.{id:016x}", token.0),
         }
     }
 
-    pub(super) fn read(&mut self) -> Result<Option<Vec<u8>>, FencedError> {
+    pub(super) fn read(&self) -> Result<Option<Vec<u8>>, FencedError> {
         let entries = self.entries()?;
         if !matches!(&entries[..], [only] if !only.is_stage && only.token == self.token) {
             self.staged(|fence| fence.check_stage())?;
@@ -59,7 +56,7 @@ impl Fence {
         if_exists(self.paths.mount.lookup(&path).and_then(fs::read)).map_err(io_error(&path))
     }
 
-    pub(super) fn write(&mut self, content: &[u8]) -> Result<(), FencedError> {
+    pub(super) fn write(&self, content: &[u8]) -> Result<(), FencedError> {
         self.staged(|fence| {
             let staged = fence.staged_file();
             let written = File::create(fence.paths.mount.create(&staged))
@@ -69,7 +66,7 @@ impl Fence {
         })
     }
 
-    pub(super) fn remove(&mut self) -> Result<(), FencedError> {
+    pub(super) fn remove(&self) -> Result<(), FencedError> {
         self.staged(|fence| {
             let path = fence.paths.content();
             match fence.explain(fence.paths.exists(&path))? {
@@ -89,8 +86,8 @@ impl Fence {
 
     /// Runs `work` once this operation has a stage and no other one has.
     fn staged(
-        &mut self,
-        work: impl FnOnce(&mut Self) -> Result<(), FencedError>,
+        &self,
+        work: impl FnOnce(&Self) -> Result<(), FencedError>,
     ) -> Result<(), FencedError> {
         let created = self.paths.create_in_fence(&self.stage);
         created.map_err(io_error(&self.paths.fence()))?;
@@ -113,8 +110,6 @@ impl Fence {
         }
         if !markers.iter().any(|marker| marker.token == self.token) {
             self.drop_cached_lookups()?;
-            // Revokes a write of an earlier release, which stages it under this name.
-            paths.remove_file(&paths.hidden("new"))?;
             let marker = paths.fence().join(self.token.0.to_string());
             File::create(paths.mount.create(&marker))?;
             paths.sync(&paths.fence())?;
@@ -133,9 +128,7 @@ impl Fence {
     }
 
     /// The step that changes the file. It fails if the stage was removed.
-    fn commit(&mut self, from: PathBuf, to: PathBuf) -> Result<(), FencedError> {
-        // Earlier releases remove no stages. If one took the lock over, only its token shows it.
-        self.token_file.claim(self.token)?;
+    fn commit(&self, from: PathBuf, to: PathBuf) -> Result<(), FencedError> {
         let paths = &self.paths;
         let from = paths.mount.lookup(&from);
         let renamed = from.and_then(|from| fs::rename(from, paths.mount.create(&to)));

@@ -201,7 +201,7 @@ impl FencedDir {
         &self,
         name: &str,
         token: Epoch,
-        work: impl FnOnce(&mut Fence) -> Result<T, FencedError> + Send + 'static,
+        work: impl FnOnce(&Fence) -> Result<T, FencedError> + Send + 'static,
     ) -> Result<T, FencedError> {
         let file = file_name(name).ok_or_else(|| FencedError::Name(name.to_owned()))?;
         let turn = self.queue(file.clone()).lock_owned().await;
@@ -220,7 +220,7 @@ impl FencedDir {
             let mut token_file = TokenFile::lock(&paths, &caller)?;
             spelling::check(&paths, token_file.is_new)?;
             token_file.claim(token)?;
-            work(&mut Fence::new(paths, token_file, token, id))
+            work(&Fence::new(paths, token, id))
         };
         let done = environment.blocking(job).await;
         let no_thread = || io::Error::other("no thread could be started for it");

@@ -1,4 +1,4 @@
-//! `.NAME.token`: the lock of a file, and its newest token in decimal digits. Earlier releases fence by this alone.
+//! `.NAME.token`: the lock of a file, and its newest token in decimal digits. In a folder of 0.1.0, it is the only record of the token.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};

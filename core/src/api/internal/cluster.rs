@@ -26,7 +26,7 @@ use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::MAX_STREAMS_TO_PEER;
 use crate::types::register::{self, Register};
 use crate::types::time::Time;
-use crate::types::versions::{since, stored};
+use crate::types::versions::{OLDEST, since, stored};
 use crate::wire::encode;
 
 /// Buffer size in each direction of a stream from a node to itself.
@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// Proposes an entry for the [extension's state](crate::Builder::extension_state). The urgency says how soon the nodes apply it (rule R6).
-    pub async fn propose_extension_with(
+    pub async fn propose_extension(
         &self,
         bytes: &[u8],
         urgency: Urgency,
@@ -102,6 +102,14 @@ impl Cluster {
     /// The cluster's protocol version, as far as this node has applied the log.
     pub fn cluster_version(&self) -> u8 {
         self.node().status.load().cluster_version
+    }
+
+    /// Returns once the cluster has a version that this release speaks (rule V3), or the node has stopped. A node without a log does not wait.
+    pub async fn await_spoken_version(&self) {
+        let node = self.node();
+        let is_spoken = || self.cluster_version() >= OLDEST || node.raft.load().is_none();
+        let mut changes = node.changes.subscribe();
+        drop(changes.wait_for(|_| is_spoken() || node.is_stopped()).await);
     }
 
     /// Whether the cluster may use what this release has added to the protocol. Once true on one node, it is true for good,

@@ -218,6 +218,16 @@ impl LogMessage {
             .into()
     }
 
+    /// The version to which this encoded entry raises the cluster, if it does. It decodes no long entry.
+    pub(crate) fn raised_version(bytes: &[u8]) -> Option<u8> {
+        const MAX_BYTES: usize = 8;
+        let short = Some(bytes).filter(|bytes| bytes.len() <= MAX_BYTES)?;
+        match Self::decode(short, VersionRange::SPOKEN) {
+            Ok(Self::VersionRaised { version }) => Some(version),
+            _ => None,
+        }
+    }
+
     /// Decodes the output of [`encode`](Self::encode). Accepts every version up to `versions.newest`, even below the range.
     ///
     /// # Errors

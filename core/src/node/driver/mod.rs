@@ -8,6 +8,7 @@ mod dns;
 mod failure;
 mod hooks;
 mod lease_expiry;
+mod old_peers;
 mod outputs;
 mod ready;
 mod start;

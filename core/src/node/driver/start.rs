@@ -98,6 +98,12 @@ async fn start_node(
     let (gate, refused) = ClusterGate::new(settings.joins_no_cluster);
     let opened = open_and_listen(&essential, &storage, &*transport, &gate, local);
     let (store, stores, incoming) = opened.await?;
+    let rpc = Rpc::new(transport.clone(), environment.clone());
+    if let Err(error) = super::old_peers::check(&environment, &rpc, &stores, &settings).await {
+        transport.close().await;
+        storage.close(&environment).await;
+        return Err(error);
+    }
     storage.record_incarnation(&environment, boot).await;
     let config = EngineConfig {
         cluster: cluster.clone(),
@@ -110,7 +116,6 @@ async fn start_node(
         wall_nanos: environment.wall_nanos(),
     };
     let engine = Engine::new(config, environment.rng(), environment.now());
-    let rpc = Rpc::new(transport.clone(), environment.clone());
     let routes: Arc<ArcSwap<Routes>> = Arc::default();
     let (inputs_sender, inputs) = mpsc::unbounded_channel();
     let raft = match is_member {

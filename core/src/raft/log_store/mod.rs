@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,9 +20,11 @@ use super::journal::{Failure, Journal};
 use super::log_record::{Head, LogRecord, Origin, Replay};
 use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::engine::log::entry::LogMessage;
+use crate::engine::log::entry::LogMessage;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
 use crate::types::time::Time;
+use crate::types::versions::FIRST;
 use crate::types::versions::VersionRange;
 use crate::wal::Durability;
 use crate::wal::memory::MemoryFiles;
@@ -193,7 +196,8 @@ impl Stores {
             Some(durable) => durable.journal.files.clone(),
             None => self.memory.clone(),
         };
-        let volume = Volume::new(files, self.durable.is_some(), on_failure);
+        let is_durable = self.durable.is_some() && !files.keeps_entities_in_memory();
+        let volume = Volume::new(files, is_durable, on_failure);
         lock(&self.volume).insert(volume).clone()
     }
 
@@ -426,6 +430,46 @@ impl Stores {
             }
         }
         (LogIndex(first), messages)
+    }
+
+    /// The newest protocol version that the snapshot or an entry has given the cluster. `None` for an empty or unreadable store.
+    pub(crate) async fn cluster_version(&self) -> Option<u8> {
+        self.last()?;
+        let covered = match self.snapshot() {
+            Some(snapshot) => snapshot.data.version().await?,
+            None => FIRST,
+        };
+        let raised = |entry: &LogEntry| match &entry.payload {
+            EntryPayload::Normal(message) => LogMessage::raised_version(&message.bytes()),
+            _ => None,
+        };
+        let newest = self.contents().entries.values().filter_map(raised).max();
+        Some(covered.max(newest.unwrap_or(FIRST)))
+    }
+
+    /// The addresses of the members in the newest membership, committed or not.
+    pub(crate) fn member_addrs(&self) -> Vec<SocketAddr> {
+        let contents = self.contents();
+        let mut entries = contents.entries.values().rev();
+        let appended = entries.find_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            _ => None,
+        });
+        let covered = || {
+            Some(
+                contents
+                    .snapshot
+                    .as_ref()?
+                    .meta
+                    .last_membership
+                    .membership(),
+            )
+        };
+        let nodes = appended
+            .or_else(covered)
+            .into_iter()
+            .flat_map(|found| found.nodes());
+        nodes.map(|(_, addr)| addr.0).collect()
     }
 
     /// The last purged entry.

@@ -106,6 +106,7 @@ struct State {
     sync_dir_lies: bool,
     delay: Duration,
     pins_extents: bool,
+    keeps_entities_in_memory: bool,
     /// The number of operations that failed because of an injected fault.
     faults: u64,
 }
@@ -145,6 +146,12 @@ impl SimDisk {
     #[doc(hidden)]
     pub fn pretend_to_pin_extents(&self) {
         self.state().pins_extents = true;
+    }
+
+    /// Makes the following starts keep the entities in snapshots, as releases before 0.1.2 did.
+    #[doc(hidden)]
+    pub fn keep_entities_in_memory(&self, keeps: bool) {
+        self.state().keeps_entities_in_memory = keeps;
     }
 
     /// Gives the disk a size. Files then take blocks of 4 KiB, except for their holes, and a write that does not fit fails.
@@ -615,6 +622,10 @@ impl Files for SimDisk {
 
     fn pins_extents(&self) -> bool {
         self.state().pins_extents
+    }
+
+    fn keeps_entities_in_memory(&self) -> bool {
+        self.state().keeps_entities_in_memory
     }
 }
 

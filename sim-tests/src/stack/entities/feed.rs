@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk::versions::since;
 use funk::{Cluster, ShardId};
 use funk_state::feed::{Change, Event, FeedError, Gap, Handler, Page, Position, Start, Value};
 use funk_state::internal::feed::{self, Point, Record};
@@ -317,15 +316,12 @@ impl World {
             return Ok(());
         };
         let checked = self.ask(self.there()[0], CHECK_TIMEOUT, |cluster| async move {
-            // Faults can prevent a step of an upgrade.
-            let has_feed = cluster.cluster_version() >= since::WORKFLOWS;
             let client = EntityClient::from(cluster);
-            while has_feed && copies.check(&client).await != Ok(true) {
+            while copies.check(&client).await != Ok(true) {
                 Environment::current().sleep(READ_INTERVAL).await;
             }
-            has_feed
         })?;
-        if checked == Some(true) {
+        if checked.is_some() {
             self.reach("feeds that were compared with the store");
         }
         self.expect("H9", checked.is_some(), || {

@@ -110,10 +110,10 @@ pub struct EntityPlan {
     /// Whether the only faults are short pauses, one at a time. The store is then never down, so invariant I14 applies.
     #[serde(default)]
     pub has_only_pauses: bool,
-    /// Whether each node first runs a release that keeps entities in memory. They move to their file once all have restarted (rule D7).
+    /// Whether each node first keeps its entities in snapshots. They move to their file when it restarts (rule D7).
     #[serde(default)]
     pub migrates: bool,
-    /// Whether the release before the migration has a file of format 1 instead.
+    /// Whether it restarts with a file of format 1 instead.
     #[serde(default)]
     pub migrates_format: bool,
     /// A disk that is nearly full.
@@ -283,7 +283,6 @@ impl Plan {
             plan.strikes.extend(pauses);
         }
         plan.strikes.sort_by_key(|strike| strike.at);
-        // A node of the earlier release could not join later.
         if drill.is_none() && !migrates && random.chance(0.6) {
             plan.set_operations(plan_swarm::operations(seed).into_iter().take(1).collect());
         }

@@ -13,7 +13,6 @@ use funk::recover::force_new_cluster_on;
 use funk::store::sim_disk::SimDisk;
 use funk::time::Time;
 use funk::timing::Timing;
-use funk::versions::VersionRange;
 use funk::{Balance, Builder, Cluster};
 use funk_sim::runner::Watchdog;
 use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
@@ -63,27 +62,28 @@ impl fmt::Display for Failure {
     }
 }
 
-/// The protocol versions of the last release that kept entities only in memory.
-const BEFORE_DISK_STORE: VersionRange = VersionRange {
-    oldest: 1,
-    newest: 5,
-};
-/// Those of the release whose file had format 1.
-const BEFORE_FORMAT_2: VersionRange = VersionRange {
-    oldest: 1,
-    newest: 6,
-};
-
 /// A release and its configuration.
 #[derive(Clone)]
 pub(super) struct Installed {
-    versions: VersionRange,
+    /// The node's first disk, if its entities are to be migrated.
+    first_disk: Option<SimDisk>,
     timing: Timing,
     pub(super) app_version: &'static str,
     /// It joins the existing cluster and never forms one.
     pub(super) only_joins: bool,
     /// A new cluster is recovered from this disk, the node's own, before its next start.
     pub(super) recovers: Option<SimDisk>,
+}
+
+/// Gives a starting node the stored data of an earlier release (rule D7): entities in snapshots, or a file of format 1.
+fn prepare_migration(disk: &SimDisk, is_format_1: bool, run: u64, shared: &Shared) {
+    if !is_format_1 {
+        return disk.keep_entities_in_memory(run == 1);
+    }
+    // Every second start, so that the next one continues a migration that a crash has interrupted.
+    if run.is_multiple_of(2) && funk_state::internal::rewrite_in_format_1(disk).is_ok() {
+        shared.lock().tally.add("entity files of format 1 opened");
+    }
 }
 
 /// The whole world of one run.
@@ -131,11 +131,7 @@ impl World {
         let shared = Shared::new(count, trace.then(Trace::default));
         let replicas = Arc::new(Mutex::new(vec![Replica::default(); count]));
         let installed = Installed {
-            versions: match plan.entities.filter(|plan| plan.migrates) {
-                Some(plan) if plan.migrates_format => BEFORE_FORMAT_2,
-                Some(_) => BEFORE_DISK_STORE,
-                None => VersionRange::SPOKEN,
-            },
+            first_disk: None,
             timing: plan.timing.clone(),
             app_version: "v1",
             only_joins: false,
@@ -176,12 +172,10 @@ impl World {
                     // Here, so that it uses the node's clock and random numbers.
                     force_new_cluster_on(disk).expect("the disk holds a log");
                 }
-                let builder = builder
-                    .versions(installed.versions)
-                    .timing(installed.timing.clone());
-                if plan.entities.is_some_and(|plan| plan.migrates) {
-                    installed.versions = VersionRange::SPOKEN;
+                if let (Some(disk), Some(plan)) = (&installed.first_disk, plan.entities) {
+                    prepare_migration(disk, plan.migrates_format, node.run, &shared);
                 }
+                let builder = builder.timing(installed.timing.clone());
                 if plan.manners.slow_state > 0.0 {
                     let pace = plan.manners.pace(&node.environment, shared.clone());
                     node.environment.pace_state(pace);
@@ -213,7 +207,14 @@ impl World {
                 continue;
             }
             let (name, options) = (names[at].clone(), options(node, &plan));
-            sim.at(node.starts_at, move |sim| sim.start(&name, options));
+            let (installed, migrates) = (
+                installed.clone(),
+                plan.entities.is_some_and(|plan| plan.migrates),
+            );
+            sim.at(node.starts_at, move |sim| {
+                sim.start(&name, options);
+                lock(&installed)[at].first_disk = sim.disk(&name).filter(|_| migrates);
+            });
         }
         let history = History::default();
         gateways::start(&mut sim, &plan, &history, entities.as_ref());

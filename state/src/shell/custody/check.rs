@@ -175,6 +175,10 @@ impl Custody {
 
     /// Brings the node's [`Standing`] up to date. `reopens`: a request to the store has failed. Cancel safe.
     pub(crate) async fn check(&self, reopens: bool) -> Result<(), StoreError> {
+        // Rule V3. Every claim and every operation begins with a check.
+        if let Ok(cluster) = self.node.cluster() {
+            cluster.await_spoken_version().await;
+        }
         let mut checker = self.checker.lock().await;
         checker.is_open &= !reopens;
         self.check_with(&mut checker).await

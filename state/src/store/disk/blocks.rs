@@ -37,7 +37,7 @@ use crate::lock;
 use crate::mutants::{Mutant, mutated};
 
 const MAGIC: &[u8; 8] = b"funk-ent";
-const NEWEST_FORMAT: u32 = 2;
+pub(super) const NEWEST_FORMAT: u32 = 2;
 const SECTOR: usize = 512;
 /// Where the database's header begins.
 const INNER: usize = 32;

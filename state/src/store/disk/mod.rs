@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`blocks`] | the file's layout, its checksums and its holes |
 //! | [`tables`] | the rows, and their rewrite |
+//! | [`format_1`] | makes a file of the first format, for the simulator |
 //! | [`absent`] | remembers where the file has no rows |
 //! | [`value`], [`pieces`] | the stored form of small and large values |
 //! | [`release`], [`free_list`], [`block_set`] | returns unused blocks to the file system |
@@ -11,6 +12,7 @@
 mod absent;
 mod block_set;
 mod blocks;
+pub(crate) mod format_1;
 mod free_list;
 mod pieces;
 mod release;
@@ -22,13 +24,11 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use funk::versions::since;
 use funk::wal::volume::{Volume, VolumeFile};
 use redb::ReadableDatabase;
 
 use super::batch::row_bytes;
 use crate::lock;
-use crate::mutants::{Mutant, mutated};
 use absent::Absent;
 use blocks::{Backend, Blocks};
 pub(super) use release::Effort;
@@ -157,12 +157,6 @@ impl Database {
         convert(self.blocks.volume(), error)
     }
 
-    /// Rule D7.
-    fn may_have_format_2(&self) -> bool {
-        self.blocks.volume().version() >= since::UPDATES_IN_PLACE
-            || mutated(Mutant::FormatRaisedEarly)
-    }
-
     /// Has the following checkpoints rewrite all rows, and then erase the unused blocks (rule D18).
     pub(super) fn request_compaction(&self) {
         lock(&self.status).is_rewrite_requested = true;
@@ -172,9 +166,7 @@ impl Database {
     pub(super) fn compaction(&self) -> Option<Compaction> {
         let status = lock(&self.status);
         match &status.layout {
-            None => self
-                .may_have_format_2()
-                .then_some(Compaction::Rewriting { moved_bytes: 0 }),
+            None => Some(Compaction::Rewriting { moved_bytes: 0 }),
             Some(layout) if layout.unmoved.is_some() || status.is_rewrite_requested => {
                 Some(Compaction::Rewriting {
                     moved_bytes: status.moved_bytes,
@@ -200,30 +192,21 @@ impl Database {
         commit: Commit,
     ) -> Result<()> {
         let mut status = lock(&self.status);
-        if status.layout.is_none() && self.may_have_format_2() {
-            status.layout = Some(Layout::default());
+        if status.layout.is_none() {
+            // Rule D7. Only a draft has no commit.
             status.is_rewrite_requested |= status.commits > 0;
         }
-        let mut layout = status.layout.clone();
-        let idle = layout
-            .as_mut()
-            .filter(|layout| status.is_rewrite_requested && layout.unmoved.is_none());
-        let format = if status.layout.is_some() { 2 } else { 1 };
+        let mut layout = status.layout.get_or_insert_default().clone();
+        let begins_rewrite = status.is_rewrite_requested && layout.unmoved.is_none();
         drop(status);
 
-        self.blocks.begin_commit(format);
+        self.blocks.begin_commit(blocks::NEWEST_FORMAT);
         let mut transaction = self.redb.begin_write()?;
         transaction.set_quick_repair(matches!(commit, Commit::Checkpoint { .. }));
-        let begins_rewrite = idle
-            .map(|layout| layout.begin_rewrite(&transaction))
-            .transpose()?
-            .is_some();
-        let is_rewriting = |layout: &Option<Layout>| {
-            layout
-                .as_ref()
-                .is_some_and(|layout| layout.unmoved.is_some())
-        };
-        let was_rewriting = is_rewriting(&layout);
+        if begins_rewrite {
+            layout.begin_rewrite(&transaction)?;
+        }
+        let was_rewriting = layout.unmoved.is_some();
         let mut tables = WriteTables::open(&transaction, layout)?;
         for (key, value) in changes {
             tables.set(key, value)?;
@@ -246,11 +229,11 @@ impl Database {
         status.commits += 1;
         status.is_rewrite_requested &= !begins_rewrite;
         status.moved_bytes += moved_bytes as u64;
-        if was_rewriting && !is_rewriting(&layout) {
+        if was_rewriting && layout.unmoved.is_none() {
             status.unerased = Some(status.commits);
             status.moved_bytes = 0;
         }
-        status.layout = layout;
+        status.layout = Some(layout);
         Ok(())
     }
 

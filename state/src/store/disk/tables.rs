@@ -15,9 +15,9 @@ use super::pieces::{GAPS, Ids, PIECES, Pieces};
 use super::value::{Detail, Stored, Value};
 use super::{Result, malformed};
 
-type Slice = &'static [u8];
+pub(super) type Slice = &'static [u8];
 
-const ROWS: [TableDefinition<Slice, Slice>; 2] = [
+pub(super) const ROWS: [TableDefinition<Slice, Slice>; 2] = [
     TableDefinition::new("entities"),
     TableDefinition::new("entities-2"),
 ];
@@ -140,25 +140,19 @@ pub(super) struct WriteTables<'t> {
     layout: Layout,
     current: Table<'t, Slice, Slice>,
     previous: Option<Table<'t, Slice, Slice>>,
-    /// `None` in format 1.
-    pieces: Option<Pieces<'t>>,
+    pieces: Pieces<'t>,
 }
 
-fn remove_pieces(pieces: &mut Option<Pieces<'_>>, stored: &Stored<'_>) -> Result<()> {
+fn remove_pieces(pieces: &mut Pieces<'_>, stored: &Stored<'_>) -> Result<()> {
     match &stored.pointer {
-        Some(pointer) => pieces.as_mut().ok_or_else(malformed)?.remove(pointer),
+        Some(pointer) => pieces.remove(pointer),
         None => Ok(()),
     }
 }
 
 impl<'t> WriteTables<'t> {
-    /// Without a layout, the commit writes format 1.
-    pub(super) fn open(transaction: &'t WriteTransaction, layout: Option<Layout>) -> Result<Self> {
-        let pieces = layout
-            .as_ref()
-            .map(|layout| Pieces::open(transaction, layout.ids))
-            .transpose()?;
-        let layout = layout.unwrap_or_default();
+    pub(super) fn open(transaction: &'t WriteTransaction, layout: Layout) -> Result<Self> {
+        let pieces = Pieces::open(transaction, layout.ids)?;
         Ok(Self {
             transaction,
             current: transaction.open_table(layout.current())?,
@@ -178,7 +172,7 @@ impl<'t> WriteTables<'t> {
             .filter(|_| self.layout.is_unmoved(key))
             .unwrap_or(&mut self.current);
         let old = match value {
-            Some(value) => table.insert(key, &value.store(key, self.pieces.as_mut())?[..])?,
+            Some(value) => table.insert(key, &value.store(key, Some(&mut self.pieces))?[..])?,
             None => table.remove(key)?,
         };
         old.map_or(Ok(()), |old| {
@@ -201,29 +195,22 @@ impl<'t> WriteTables<'t> {
             return Ok(None);
         };
         let stored = Stored::decode(&stored)?;
-        let value = stored.load(
-            &key,
-            Detail::Whole,
-            self.pieces.as_mut().map(Pieces::flush).transpose()?,
-        )?;
+        let value = stored.load(&key, Detail::Whole, Some(self.pieces.flush()?))?;
         remove_pieces(&mut self.pieces, &stored)?;
         self.layout.unmoved = Some([&key[..], &[0]].concat().into());
         self.set(&key, Some(&value))?;
         Ok(Some((key, value)))
     }
 
-    /// Stores the layout and returns it, unless the file has format 1.
-    pub(super) fn close(mut self) -> Result<Option<Layout>> {
-        let Some(pieces) = &mut self.pieces else {
-            return Ok(None);
-        };
-        pieces.flush()?;
-        self.layout.ids = pieces.ids;
+    /// Stores the layout and returns it.
+    pub(super) fn close(mut self) -> Result<Layout> {
+        self.pieces.flush()?;
+        self.layout.ids = self.pieces.ids;
         let encoded =
             postcard::to_extend(&self.layout, Vec::new()).expect("plain data always encodes");
         self.transaction
             .open_table(LAYOUT)?
             .insert((), &encoded[..])?;
-        Ok(Some(self.layout))
+        Ok(self.layout)
     }
 }

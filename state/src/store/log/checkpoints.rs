@@ -110,11 +110,9 @@ impl LogStore {
     /// Reports the table's size, and requests a checkpoint if one is due.
     pub(super) fn publish(&self, table: &Table) {
         let volume = self.volume();
-        // A node has its file before it has read the cluster's version from the log.
-        let has_file = volume.is_durable() && table.base().disk.is_some();
         self.0
             .space
-            .record(&table.limited_totals(), has_file || volume.wants_file());
+            .record(&table.limited_totals(), volume.is_durable());
         if self.is_checkpoint_due(table, &volume) {
             volume.request_checkpoint();
         }
@@ -129,7 +127,7 @@ impl LogStore {
                     || table.freed_bytes() >= CHECKPOINT_BYTES as u64
                     || table.changed_cost() >= budget(volume) / 2
             }
-            None => volume.wants_file() && !table.is_frozen(),
+            None => volume.is_durable() && !table.is_frozen(),
         }
     }
 
@@ -194,7 +192,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Lets the table read the written checkpoint. Returns `false` if a transfer or a snapshot has replaced the table (rule D3).
+    /// Lets the table read the written checkpoint. Returns `false` if a snapshot has replaced the table (rule D3).
     fn adopt(
         &self,
         volume: &Volume,
@@ -204,7 +202,7 @@ impl LogStore {
         let reader = database.reader()?;
         let is_trusted = mutated(Mutant::OvertakenCheckpointAdopted);
         let mut file_end = lock(&self.0.file_end);
-        if frozen.base.disk.is_none() && (frozen.end >= *file_end || is_trusted) {
+        if frozen.base.disk.is_none() {
             database.publish()?;
         }
         if volume.is_stopped() {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::internal::extension::Extension;
 use funk::transport::{BoxFuture, Stream};
-use funk::versions::since;
 use funk::wal::volume::Lane;
 use funk::{Cluster, MemberInfo, MemberKind, MemberState, NodeId, ServiceError, ServiceRequest};
 use futures_util::future::try_join_all;
@@ -80,12 +79,6 @@ async fn ask<T: DeserializeOwned>(
 
 /// Begins or continues the compaction of one member.
 pub(crate) async fn compact(cluster: &Cluster, member: &NodeId, id: u64) -> Result<Stage, Error> {
-    if cluster.cluster_version() < since::UPDATES_IN_PLACE {
-        return Err(Error::new(
-            ErrorKind::Unavailable,
-            "a compaction needs 0.1.3 on all nodes; finish the upgrade",
-        ));
-    }
     let mut members = cluster.members().into_iter();
     match members.find(|known| known.node == *member) {
         Some(known) if !matches!(known.state, MemberState::Left | MemberState::Failed) => {
@@ -98,14 +91,13 @@ pub(crate) async fn compact(cluster: &Cluster, member: &NodeId, id: u64) -> Resu
 }
 
 impl LogStore {
-    /// Fails unless a backup fits on every running member. During an upgrade from 0.1.2, only this one can be asked.
+    /// Fails unless a backup fits on every running member.
     pub(crate) async fn check_room(
         &self,
         cluster: &Cluster,
         size: BackupSize,
     ) -> Result<(), Error> {
-        let asks_all = cluster.cluster_version() >= since::UPDATES_IN_PLACE
-            && !mutated(Mutant::RestoreChecksOneDisk);
+        let asks_all = !mutated(Mutant::RestoreChecksOneDisk);
         let mut members = with_log(cluster);
         members.retain(|member| {
             member.node == *cluster.node_id() || asks_all && member.state != MemberState::Failed
@@ -139,10 +131,7 @@ impl LogStore {
             ));
         }
         let disk = disk?;
-        let needed = match self.volume().version() >= since::UPDATES_IN_PLACE {
-            true => size.file_bytes.unwrap_or(on_disk(counted)),
-            false => counted.saturating_mul(2),
-        };
+        let needed = size.file_bytes.unwrap_or(on_disk(counted));
         let replaced = match self.pins_extents().await {
             true => 0,
             false => self.file_bytes().await,

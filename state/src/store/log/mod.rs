@@ -10,7 +10,8 @@
 //! | [`feed`] | reads and trims the feed |
 //! | [`checkpoints`] | writes the changes to the file |
 //! | [`unapplied`] | commits that return before they are applied here, and the reads that must wait for them |
-//! | [`update`], [`transfer`] | bring the table to a member: in place, or as a new file |
+//! | [`update`] | brings a member's table up to date |
+//! | [`export`] | writes the table to a saved directory |
 //! | [`progress`], [`pace`] | report a transfer, and slow down the writes that outrun it |
 //! | [`space`], [`hold`] | limits, disks that fill up, and the views that make the file grow |
 //! | [`review`] | tells the other members of this one's disk and transfers, and learns of theirs |
@@ -21,6 +22,7 @@
 mod checkpoints;
 mod compaction;
 mod entry;
+mod export;
 mod feed;
 mod former_members;
 mod hold;
@@ -33,7 +35,6 @@ mod review;
 mod space;
 #[cfg(test)]
 mod tests;
-mod transfer;
 mod unapplied;
 mod update;
 
@@ -44,7 +45,6 @@ use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
 use funk::internal::extension_state::Urgency;
-use funk::versions::since;
 use funk::wal::volume::{Lane, Volume};
 use funk::{Cluster, ProposeError, Proposed, ShardId};
 
@@ -163,16 +163,8 @@ impl LogStore {
 
     /// Waits until the table has all that any node has acknowledged.
     pub(crate) async fn barrier(&self) -> Result<(), StoreError> {
-        let cluster = self.cluster()?;
-        if cluster.cluster_version() >= since::READ_INDEX {
-            let passed = cluster.barrier().await;
-            return passed.map_err(|error| StoreError::NotApplied(error.to_string()));
-        }
-        // An empty claim changes nothing, so it is repeated if its leader is lost.
-        match self.claim(&[]).await {
-            Err(StoreError::Unknown(_)) => self.claim(&[]).await.map(drop),
-            claimed => claimed.map(drop),
-        }
+        let passed = self.cluster()?.barrier().await;
+        passed.map_err(|error| StoreError::NotApplied(error.to_string()))
     }
 
     /// Waits for a deferred commit. The barrier only makes the leader announce it sooner, so it may fail.
@@ -212,7 +204,7 @@ impl LogStore {
     async fn propose_as(&self, entry: Entry<'_>, urgency: Urgency) -> Result<Proposed, StoreError> {
         match self
             .cluster()?
-            .propose_extension_with(&entry.encode(), urgency)
+            .propose_extension(&entry.encode(), urgency)
             .await
         {
             Ok(proposed) => Ok(proposed),

@@ -8,7 +8,7 @@ use funk::NodeId;
 use funk::runtime::Environment;
 use funk::time::Time;
 
-use super::transfer::page_bytes;
+use super::update::page_bytes;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
 

@@ -98,7 +98,7 @@ impl Receiving {
     }
 
     /// Returns whether a transfer was shown.
-    pub(super) fn clear(&self) -> bool {
+    fn clear(&self) -> bool {
         std::mem::take(&mut *lock(&self.0)).shown.is_some()
     }
 

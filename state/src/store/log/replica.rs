@@ -1,13 +1,13 @@
 //! This node's copy of the log store: opens it, and applies entries and snapshots. `docs/internals/disk.md` has the rules.
 
 use std::io::{self, BufWriter, Write};
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension_state::{
-    Checkpoint, Export, ExtensionSnapshot, ExtensionState, Import, Received, Update,
+    Checkpoint, Export, ExtensionSnapshot, ExtensionState, Received, Update,
 };
 use funk::wal::volume::Volume;
 use funk::{Applied, NodeId};
@@ -15,7 +15,6 @@ use funk::{Applied, NodeId};
 use super::LogStore;
 use super::checkpoints::ROW_COST_BYTES;
 use super::entry::{Entry, FORMAT, SKIPPED, decode_reference, encode_reference};
-use super::transfer::{Incoming, Outgoing};
 use super::update::Sender;
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
@@ -123,6 +122,8 @@ impl ExtensionState for LogStore {
         check_not_ahead(&volume, &table.totals, log_end.0)?;
         *file_end = table.totals.end;
         self.replace_table(table);
+        // It begins or continues a migration (rule D7) or a compaction.
+        volume.request_checkpoint();
         Ok(())
     }
 
@@ -201,14 +202,13 @@ impl ExtensionState for LogStore {
         self.freeze(may_create)
     }
 
-    fn export(&self) -> Option<Arc<dyn Export>> {
+    fn export(&self) -> Option<Export> {
         let table = lock(&self.0.table);
         table.base().disk.as_ref()?;
-        Some(Arc::new(Outgoing::new(&table, self.hold(&table))))
-    }
-
-    fn import(&self) -> io::Result<Box<dyn Import>> {
-        Ok(Box::new(Incoming::new(self.clone())?))
+        let (hold, totals) = (self.hold(&table), table.totals);
+        Some(Box::new(move |volume| {
+            super::export::save(&hold, totals, volume)
+        }))
     }
 
     fn begin_update(&self, member: &NodeId) -> Option<Box<dyn Update>> {

@@ -161,8 +161,8 @@ impl LogStore {
         self.0
             .space
             .is_on_disk
-            .fetch_or(volume.wants_file(), Relaxed);
-        disk.filter(|_| volume.wants_file())
+            .fetch_or(volume.is_durable(), Relaxed);
+        disk.filter(|_| volume.is_durable())
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) struct Totals {
     pub(super) bytes: u64,
     /// The part of `bytes` that recorded replies take.
     pub(super) reply_bytes: u64,
-    /// The most that `bytes` has been in this file. Only release 0.1.2 uses it.
+    /// The most that `bytes` has been in this file. Nothing reads it, but it is part of the stored format.
     pub(super) peak_bytes: u64,
     /// Whether it came from another node, and may therefore be ahead of this one's log.
     pub(super) is_received: bool,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use funk::ids::MemberKind;
 use funk::transport::Transport;
-use funk::versions::{FIRST, NEWEST, OLDEST, VersionRange};
 use funk::{Client, NodeId, Order, OrderError, ShardId, Storage};
 
 use crate::common::{PATIENCE, World, add, simulate, three};
@@ -194,39 +193,5 @@ fn m14_an_order_that_cannot_be_carried_out_yet_stands_and_gives_way_to_a_later_o
             matches!(refused, Err(OrderError::NoLeader(_))),
             "{refused:?}"
         );
-    });
-}
-
-/// A leader of the earlier release does not understand what it is asked, and never says so.
-#[test]
-fn m14_nobody_waits_for_a_leader_of_the_earlier_release() {
-    simulate(async {
-        let mut world = World::new(10);
-        for n in 1..=3 {
-            let newest = if n < 3 { FIRST } else { NEWEST };
-            let versions = VersionRange {
-                oldest: OLDEST,
-                newest,
-            };
-            world
-                .start_with(n, Storage::memory(), |builder| builder.versions(versions))
-                .await;
-        }
-        world.settled().await;
-        while world.leader() == "n3" {
-            world.node(3).cluster.step_down();
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        world.settled().await;
-        let asked = world.node(3).cluster.clone();
-        // Nobody has noticed yet.
-        let leader = world.leader();
-        world
-            .network
-            .isolate(world.nodes[&leader].transport.local_addr());
-        let begun = tokio::time::Instant::now();
-        let refused = asked.order(Order::Freeze).await;
-        assert_eq!(refused, Err(OrderError::OlderNodes));
-        assert_eq!(begun.elapsed(), Duration::ZERO);
     });
 }

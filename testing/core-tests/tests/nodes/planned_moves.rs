@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::moves::{ExportRequest, Exported, IncomingShard};
 use funk::typed::{Arrival, Handle, Keeper, Message, Typed};
-use funk::versions::VersionRange;
 use funk::{
     AcquireError, Builder, Cluster, OwnedShard, Request, Service, ServiceError, ServiceRequest,
     ShardId, Storage, Timing,
@@ -549,33 +548,6 @@ fn t5_a_canary_gets_its_share_after_the_timeout() {
                 .collect::<Vec<_>>(),
             ["canary"]
         );
-    });
-}
-
-#[test]
-fn shards_move_to_and_from_nodes_of_protocol_version_3() {
-    simulate(async {
-        let mut world = World::new(1);
-        for n in 1..=3 {
-            let old = VersionRange {
-                oldest: 1,
-                newest: 3,
-            };
-            world
-                .start_with(n, Storage::memory(), |builder| {
-                    builder.versions(old).shards(SHARDS)
-                })
-                .await;
-        }
-        world.settled().await;
-        let memory = Memory::default();
-        start(&mut world, 4, &memory, |builder| builder).await;
-        world.settled().await;
-        assert_eq!(memory.shards("open"), owned_by(&world, 4));
-        let started = Instant::now();
-        leave(&mut world, 4).await;
-        world.settled().await;
-        assert!(started.elapsed() < SECOND * 2);
     });
 }
 

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use funk::internal::extension::Extension;
 use funk::runtime::Environment;
 use funk::transport::{BoxFuture, Stream};
-use funk::versions::VersionRange;
 use funk::{CallError, NodeId, Request, Service, ServiceError, ServiceRequest};
 use funk_sim::{Network, SimCluster, SimulationConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -72,24 +71,19 @@ struct Scene {
 }
 
 impl Scene {
-    /// Nodes named in `old` speak protocol version 3.
-    fn new(network: Network, nodes: usize, old: &'static [&str]) -> Self {
+    fn new(network: Network, nodes: usize) -> Self {
         let config = SimulationConfig {
             network,
             ..SimulationConfig::new(1)
         };
         let recorder = Recorder::default();
         let service = recorder.clone();
-        let mut sim = SimCluster::new(&config, move |builder, node| {
-            let mut versions = VersionRange::SPOKEN;
-            if old.contains(&node.name.as_str()) {
-                versions.newest = 3;
-            }
+        let mut sim = SimCluster::new(&config, move |builder, _| {
             let builder = builder
                 .bootstrap_expect(nodes as u16)
                 .storage(funk::Storage::dir("data"))
                 .shards(20);
-            builder.versions(versions).service(service.clone())
+            builder.service(service.clone())
         });
         let mut names = sim.start_many(nodes);
         assert!(sim.run_until_operational(PATIENCE).unwrap());
@@ -164,7 +158,7 @@ fn for_each_cut(test: impl Fn(Scene, Cut)) {
     for network in [Network::Tcp, Network::Quic] {
         for cut in [Cut::Both, Cut::ToOwner, Cut::ToOrigin] {
             println!("{network:?}, {cut:?}");
-            test(Scene::new(network, 3, &[]), cut);
+            test(Scene::new(network, 3), cut);
         }
     }
 }
@@ -231,7 +225,7 @@ fn c8_a_stream_that_opens_on_a_link_that_was_just_cut_is_relayed() {
 
 #[test]
 fn c8_calls_with_short_deadlines_find_the_relay_too() {
-    let mut scene = Scene::new(Network::Quic, 3, &[]);
+    let mut scene = Scene::new(Network::Quic, 3);
     scene.cut(Cut::Both);
     let mut results = (0..20).map(|_| scene.call("", Duration::from_millis(80)));
     assert!(results.any(|result| result.is_ok()));
@@ -239,7 +233,7 @@ fn c8_calls_with_short_deadlines_find_the_relay_too() {
 
 #[test]
 fn c8_a_relayed_call_has_ended_when_its_caller_gives_up() {
-    let mut scene = Scene::new(Network::Quic, 3, &[]);
+    let mut scene = Scene::new(Network::Quic, 3);
     scene.cut(Cut::Both);
     scene.call("", DEADLINE).unwrap();
     scene.executions();
@@ -255,7 +249,7 @@ fn c8_a_relayed_call_has_ended_when_its_caller_gives_up() {
 
 #[test]
 fn c8_no_call_is_sent_through_a_relay_to_a_dead_owner() {
-    let mut scene = Scene::new(Network::Quic, 3, &[]);
+    let mut scene = Scene::new(Network::Quic, 3);
     scene.cut(Cut::Both);
     // Large, so that its stream is not used again.
     scene.call(vec![0; 100_000], DEADLINE).unwrap();
@@ -269,7 +263,7 @@ fn c8_no_call_is_sent_through_a_relay_to_a_dead_owner() {
 
 #[test]
 fn c8_another_relay_takes_over_from_one_that_is_cut_off() {
-    let mut scene = Scene::new(Network::Tcp, 5, &[]);
+    let mut scene = Scene::new(Network::Tcp, 5);
     scene.cut(Cut::Both);
     scene.call("", DEADLINE).unwrap();
     let warning = scene.wait_for_warning();
@@ -286,26 +280,8 @@ fn c8_another_relay_takes_over_from_one_that_is_cut_off() {
 
 #[test]
 fn c8_an_owner_that_is_only_slow_is_called_directly() {
-    let mut scene = Scene::new(Network::Quic, 3, &[]);
+    let mut scene = Scene::new(Network::Quic, 3);
     scene.call("slow", DEADLINE).unwrap();
     assert_eq!(scene.count(&scene.origin, RELAYED), 0);
     assert_eq!(scene.warnings(&scene.origin), [""; 0]);
-}
-
-/// One of the three is the origin, the relay or the owner.
-#[test]
-fn c8_nothing_is_relayed_with_an_old_node_and_the_status_says_so() {
-    for old in [&["n1"], &["n2"], &["n3"]] {
-        let mut scene = Scene::new(Network::Quic, 3, old);
-        scene.cut(Cut::Both);
-        scene.call("", DEADLINE).unwrap_err();
-        let warning = scene.wait_for_warning();
-        assert!(warning.contains("no other node can relay"), "{warning}");
-        assert_eq!(scene.count(&scene.origin, RELAYED), 0);
-        // The cut breaks streams of the origin and the owner. The third node was sent none that it does not know.
-        let old = name(old[0]);
-        if old != scene.origin && old != scene.owner {
-            assert_eq!(scene.count(&old, "streams that broke"), 0);
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! File systems that lose locks, cache lookups or ignore case, and nodes of earlier releases in the same folder.
+//! File systems that lose locks, cache lookups or ignore case, and files of earlier releases.
 
 use std::collections::BTreeSet;
 use std::fs::TryLockError;
@@ -184,9 +184,7 @@ async fn names_that_differ_in_case_never_share_a_file() {
     let scratch = Scratch::new("fenced-case");
     let dir = mounted(&scratch.0, IgnoringCase);
     dir.write("Ann", OLD, "apples").await.unwrap();
-    EarlierRelease::claim(&dir, "Bob", OLD)
-        .unwrap()
-        .write("apples");
+    store_without_fence(&dir, "Bob", OLD, "apples");
     for (first, second) in [("Ann", "ann"), ("Bob", "BOB")] {
         for rejected in [
             dir.read(second, NEW).await.map(drop),
@@ -213,72 +211,19 @@ async fn names_that_differ_in_case_are_two_files_where_case_counts() {
     assert_eq!(scratch.0.read("Ann", OLD).await.unwrap().unwrap(), b"Ann");
 }
 
-/// The steps of a release that fences by the token file alone. It takes no lock here, as if it had lost it.
-struct EarlierRelease {
-    content: PathBuf,
-    staged: PathBuf,
-}
-
-impl EarlierRelease {
-    /// `None` if the token is stale.
-    fn claim(dir: &FencedDir, name: &str, token: Epoch) -> Option<Self> {
-        let path = dir.path.join(format!(".{name}.token"));
-        let newest = fs::read_to_string(&path).map_or(0, |text| text.trim_end().parse().unwrap());
-        (newest <= token.0).then(|| {
-            fs::write(path, format!("{:020}\n", token.0)).unwrap();
-            Self {
-                content: dir.path.join(name),
-                staged: dir.path.join(format!(".{name}.new")),
-            }
-        })
-    }
-
-    fn read(&self) -> Vec<u8> {
-        fs::read(&self.content).unwrap()
-    }
-
-    fn write(&self, content: &str) {
-        fs::write(&self.staged, content).unwrap();
-        fs::rename(&self.staged, &self.content).unwrap();
-    }
+/// Stores a file as release 0.1.0 did, with a token file and no fence.
+fn store_without_fence(dir: &FencedDir, name: &str, token: Epoch, content: &str) {
+    let token_file = dir.path.join(format!(".{name}.token"));
+    fs::write(token_file, format!("{:020}\n", token.0)).unwrap();
+    fs::write(dir.path.join(name), content).unwrap();
 }
 
 #[tokio::test]
-async fn releases_take_turns_fence_each_other_and_see_each_others_writes() {
+async fn a_file_without_a_fence_keeps_its_content_and_its_token() {
     let scratch = Scratch::new("fenced-releases");
     let dir = &scratch.0;
-    let earlier = |token| EarlierRelease::claim(dir, "ann", Epoch(token));
-    earlier(1).unwrap().write("one");
-    assert_eq!(dir.read("ann", Epoch(2)).await.unwrap().unwrap(), b"one");
-    assert!(earlier(1).is_none());
-    dir.write("ann", Epoch(2), "two").await.unwrap();
-    assert_eq!(earlier(3).unwrap().read(), b"two");
-    let stale = dir.write("ann", Epoch(2), "late").await;
+    store_without_fence(dir, "ann", NEW, "one");
+    let stale = dir.write("ann", OLD, "late").await;
     assert!(matches!(stale, Err(FencedError::Stale { .. })), "{stale:?}");
-
-    // It is paused before its rename.
-    let paused = earlier(3).unwrap();
-    paused.write("three");
-    fs::write(&paused.staged, "late").unwrap();
-    assert_eq!(dir.read("ann", Epoch(4)).await.unwrap().unwrap(), b"three");
-    fs::rename(&paused.staged, &paused.content).unwrap_err();
-}
-
-#[tokio::test]
-async fn a_write_that_loses_its_lock_to_an_earlier_release_while_it_stages_is_rejected() {
-    for step in 0.. {
-        let scratch = Scratch::new("fenced-to-earlier");
-        let dir = &scratch.0;
-        dir.write("ann", OLD, "first").await.unwrap();
-        let write = async |paused: FencedDir| paused.write("ann", OLD, "late").await;
-        let take_over = async |path: PathBuf| {
-            EarlierRelease::claim(dir, "ann", NEW).unwrap();
-            path.ends_with("content")
-        };
-        let (written, is_staging) = interrupted(dir, step, write, take_over).await.unwrap();
-        assert!(matches!(written, Err(FencedError::Stale { .. })), "{step}");
-        if is_staging {
-            break;
-        }
-    }
+    assert_eq!(dir.read("ann", NEW).await.unwrap().unwrap(), b"one");
 }

@@ -13,7 +13,6 @@ mod tests;
 
 use bytes::Bytes;
 
-use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{Epoch, LogIndex};
 use crate::types::shard_map::{Assignment, AssignmentError, ShardMap};
 use crate::types::versions::{FIRST, stored};
@@ -85,7 +84,7 @@ pub fn encode_assignment_in(
         base.owners().len() == assignment.owners.len()
             && base.weights() == assignment.weights.as_ref()
     };
-    let is_short = version >= stored::SHORT_DELTAS || mutated(Mutant::ShortDeltaTooEarly);
+    let is_short = version >= stored::SHORT_DELTAS;
     let delta = base
         .filter(fits)
         .map(|base| delta::encode(assignment, base, is_short));

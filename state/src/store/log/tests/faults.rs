@@ -44,6 +44,9 @@ fn a_power_cut_at_any_operation_leaves_a_whole_checkpoint() {
             let replica = Replica::open(&disk).unwrap();
             let mut possible = ENDS[acknowledged..].iter().take(2);
             assert!(possible.any(|end| *end == replica.end()), "at {operation}");
+            if replica.is_partial() {
+                replica.receive(&source).unwrap();
+            }
             replica.assert_exact();
         }
     }
@@ -262,7 +265,6 @@ impl File for Counted<Box<dyn File>> {
 fn counted(disk: &SimDisk) -> (Replica, Arc<Counts>) {
     let (store, counts) = (LogStore::new(None), Arc::<Counts>::default());
     let volume = Volume::offline(Arc::new(Counted(disk.clone(), counts.clone())));
-    volume.raise_version(since::UPDATES_IN_PLACE);
     ExtensionState::open(&store, volume, LogIndex(u64::MAX)).unwrap();
     (Replica(store), counts)
 }

@@ -1,13 +1,14 @@
-//! The bytes of entries, snapshots, pages and the file.
+//! The bytes of entries, snapshots and the file.
 
 use std::io::Read as _;
 
-use funk::internal::extension_state::Page;
 use funk::wal::sim_disk::Unsynced;
 use funk::wal::volume::FILE;
 use proptest::prelude::*;
 
 use super::*;
+use crate::store::disk::Detail;
+use crate::store::table::keys;
 
 #[test]
 fn golden_bytes() {
@@ -56,15 +57,19 @@ fn golden_bytes() {
 
     replica.checkpoint().unwrap();
     assert_eq!(replica.snapshot(), b"\x02\x02"[..]);
-    let page = replica.0.export().unwrap().page(b"").unwrap().unwrap();
+    let file = replica.0.database().unwrap().reader().unwrap();
+    let stored = file
+        .range(&(keys::TOTALS..keys::END), Detail::Whole)
+        .unwrap();
+    let stored: Vec<_> = stored.map(Result::unwrap).collect();
     let rows: [&[u8]; _] = [
         b"\x04",
-        b"\x01\x00\x07\x02\x82\x01\x00\x82\x01\x01\x00",
+        b"\x01\x00\x07\x02\x82\x01\x00\x82\x01\x00\x00",
         b"\x05\x01\0\0\0\x03\x02\x05\x08\x00",
         b"\x0e\x02\0\0\0\0\0\0\0\x09\0\0\0\x03k\x00\x00",
         b"\x06\x03\0\0\0\x03k\x01v\x01\x09",
     ];
-    assert_eq!((page.bytes, page.next), (rows.concat().into(), None));
+    assert_eq!(postcard::to_stdvec(&stored).unwrap(), rows.concat());
 }
 
 #[test]
@@ -92,22 +97,20 @@ fn unpack(packed: &[u8]) -> SimDisk {
 
 /// The file is what `Replica::on(_, 60)` wrote in release 0.1.2. It must always open, also after an upgrade of redb.
 #[test]
-fn d7_a_file_of_format_1_opens_whole_and_keeps_its_format_until_the_upgrade() {
-    let disk = unpack(include_bytes!("format-1.gz"));
-    let replica = Replica::open_under(since::UPDATES_IN_PLACE - 1, &disk, 60).unwrap();
-    assert_eq!(replica.end(), 60);
-    replica.assert_exact();
-    replica.advance(90).unwrap();
-    replica.checkpoint().unwrap();
-    replica.assert_exact();
-    assert_eq!(disk.look(FILE).unwrap()[8], 1);
-    let before = disk.allocated();
-
-    replica.0.volume().raise_version(since::UPDATES_IN_PLACE);
-    replica.finish_compaction().unwrap();
-    assert_eq!(disk.look(FILE).unwrap()[8], 2);
-    assert!(disk.allocated() < before / 3 * 2);
-    Replica::open(&disk).unwrap().assert_exact();
+fn d7_a_file_of_format_1_opens_whole_and_is_migrated() {
+    let (released, rewritten) = (unpack(include_bytes!("format-1.gz")), SimDisk::new());
+    drop(Replica::on(&rewritten, 60));
+    crate::internal::rewrite_in_format_1(&rewritten).unwrap();
+    for disk in [released, rewritten] {
+        let replica = Replica::open_beside_log(&disk, 60).unwrap();
+        assert_eq!((replica.end(), disk.look(FILE).unwrap()[8]), (60, 1));
+        replica.assert_exact();
+        replica.advance(90).unwrap();
+        replica.checkpoint().unwrap();
+        replica.finish_compaction().unwrap();
+        assert_eq!(disk.look(FILE).unwrap()[8], 2);
+        Replica::open(&disk).unwrap().assert_exact();
+    }
 }
 
 /// The file is that of format 1 after the first checkpoint of its migration by release 0.1.3, so both tables have rows.
@@ -169,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn malformed_snapshots_and_pages_cause_no_panic(at in any::<usize>(), byte in any::<u8>(), is_cut in any::<bool>()) {
+    fn malformed_snapshots_cause_no_panic(at in any::<usize>(), byte in any::<u8>(), is_cut in any::<bool>()) {
         let corrupt = |bytes: Bytes| {
             let (mut bytes, at) = (bytes.to_vec(), at % bytes.len().min(200));
             bytes[at] = byte;
@@ -180,9 +183,5 @@ proptest! {
         if target.0.restore(corrupt(source.snapshot()), LogIndex(1)).is_ok() {
             let _ = target.content();
         }
-        source.checkpoint().unwrap();
-        let bytes = corrupt(source.0.export().unwrap().page(b"").unwrap().unwrap().bytes);
-        let _ = target.0.import().unwrap().push(&Page { bytes, next: None });
-        let _ = target.content();
     }
 }

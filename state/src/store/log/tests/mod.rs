@@ -13,7 +13,6 @@ use std::time::Duration;
 use funk::ids::LogIndex;
 use funk::internal::extension_state::ExtensionState;
 use funk::transport::memory::MemoryNetwork;
-use funk::versions::since;
 use funk::wal::sim_disk::SimDisk;
 use funk::{Applied, Epoch, Storage};
 
@@ -85,14 +84,8 @@ impl Replica {
     }
 
     fn open_beside_log(disk: &SimDisk, log_end: u64) -> io::Result<Self> {
-        Self::open_under(since::UPDATES_IN_PLACE, disk, log_end)
-    }
-
-    /// One whose cluster has this protocol version.
-    fn open_under(version: u8, disk: &SimDisk, log_end: u64) -> io::Result<Self> {
         let store = LogStore::new(None);
         let volume = Volume::offline(Arc::new(disk.clone()));
-        volume.raise_version(version);
         ExtensionState::open(&store, volume, LogIndex(log_end))?;
         Ok(Self(store))
     }
@@ -175,15 +168,11 @@ impl Replica {
         bytes.into()
     }
 
+    /// Runs an update to its end.
     fn receive(&self, from: &Self) -> io::Result<()> {
-        let (export, mut import) = (from.0.export().unwrap(), self.0.import()?);
-        let mut next = Some(Bytes::new());
-        while let Some(cursor) = next {
-            let page = export.page(&cursor)?.unwrap();
-            assert!(import.push(&page)?);
-            next = page.next;
-        }
-        Ok(())
+        let mut link = updates::Link::new(from);
+        while link.step(self)? {}
+        self.checkpoint()
     }
 
     fn content(&self) -> io::Result<Content> {

@@ -1,6 +1,5 @@
 //! How the file relates to the log, to snapshots and to transfers.
 
-use funk::wal::files::Files;
 use funk::wal::volume::FILE;
 
 use super::*;
@@ -45,7 +44,7 @@ fn d2_a_file_that_is_ahead_skips_the_entries_that_it_has() {
 }
 
 #[test]
-fn a_newer_snapshot_with_a_whole_table_replaces_the_file() {
+fn d3_a_newer_snapshot_with_a_whole_table_replaces_the_file() {
     let disk = SimDisk::new();
     let replica = Replica::on(&disk, 20);
     replica.advance(25).unwrap();
@@ -63,23 +62,6 @@ fn a_newer_snapshot_with_a_whole_table_replaces_the_file() {
 }
 
 #[test]
-fn d3_a_transfer_is_not_undone_by_an_earlier_checkpoint() {
-    let (disk, source) = (SimDisk::new(), Replica::on(&SimDisk::new(), 50));
-    let replica = Replica::open(&disk).unwrap();
-    replica.advance(10).unwrap();
-    let migration = replica.0.begin_checkpoint(true).unwrap();
-    replica.receive(&source).unwrap();
-    migration().unwrap();
-    replica.assert_exact();
-    assert_eq!(
-        replica.0.limit_bytes(),
-        crate::limits::DEFAULT_LOG_LIMIT_BYTES
-    );
-    assert_eq!(Replica::open(&disk).unwrap().end(), 50);
-    assert_eq!(disk.list().unwrap(), [FILE]);
-}
-
-#[test]
 fn an_export_has_one_point_in_time_and_never_sets_a_replica_back() {
     let source = Replica::on(&SimDisk::new(), 50);
     source.advance(55).unwrap();
@@ -89,39 +71,13 @@ fn an_export_has_one_point_in_time_and_never_sets_a_replica_back() {
         source.checkpoint().unwrap();
     }
     let disk = SimDisk::new();
-    export
-        .save(&Volume::offline(Arc::new(disk.clone())))
-        .unwrap();
+    export(&Volume::offline(Arc::new(disk.clone()))).unwrap();
     assert!(Replica::open_beside_log(&disk, 54).is_err(), "rule D4");
     let saved = Replica::open(&disk).unwrap();
     assert_eq!(saved.end(), 55);
     saved.assert_exact();
     source.receive(&saved).unwrap();
     assert_eq!(source.end(), 110);
-}
-
-#[test]
-fn a_transfer_reports_progress_and_leaves_nothing_if_it_is_abandoned() {
-    let (disk, export) = (
-        SimDisk::new(),
-        Replica::on(&SimDisk::new(), 50).0.export().unwrap(),
-    );
-    let replica = Replica::open(&disk).unwrap();
-    let mut import = replica.0.import().unwrap();
-    assert!(import.push(&export.page(b"").unwrap().unwrap()).unwrap());
-    let progress = replica.0.transfer().unwrap();
-    assert!(
-        progress.ends_with("% of 1 MiB") && !progress.contains(" 0 %"),
-        "{progress}"
-    );
-    drop(import);
-    assert_eq!((replica.0.transfer(), disk.used()), (None, 0));
-
-    let mut import = replica.0.import().unwrap();
-    disk.limit(Some(disk.used() + 1_000));
-    assert!(!import.push(&export.page(b"").unwrap().unwrap()).unwrap());
-    let status = replica.0.transfer().unwrap();
-    assert!(status.contains("free at least 1 MiB"), "{status}");
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl Replica {
         }
     }
 
-    fn is_partial(&self) -> bool {
+    pub(super) fn is_partial(&self) -> bool {
         lock(&self.0.0.table).partial().is_some()
     }
 
@@ -259,7 +259,8 @@ fn d12_a_partial_table_is_neither_read_nor_sent() {
     let loaded = target.0.load(&[(SHARDS[0], key(1))]).now_or_never();
     assert!(matches!(loaded, Some(Err(StoreError::NotApplied(_)))));
     assert!(target.0.begin_update(&NodeId::new("n5").unwrap()).is_none());
-    assert_eq!(target.0.export().unwrap().page(b"").unwrap(), None);
+    let elsewhere = Volume::offline(Arc::new(SimDisk::new()));
+    target.0.export().unwrap()(&elsewhere).unwrap_err();
 }
 
 #[test]

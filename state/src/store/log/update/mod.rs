@@ -23,6 +23,16 @@ pub(super) use changes::Watchers;
 pub(super) use receiver::Session;
 pub(super) use sender::Sender;
 
+/// A page ends with the row with which it reaches this size. Smaller stores have more pages than they need, so that simulations, too,
+/// interrupt transfers.
+const PAGE_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=2 << 20;
+const MIN_PAGES: u64 = 8;
+
+/// The size of the pages of a table of this size.
+pub(super) fn page_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / MIN_PAGES).clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end())
+}
+
 type Rows = Vec<(Bytes, Value)>;
 
 #[derive(Serialize, Deserialize)]

@@ -4,7 +4,9 @@ use std::io;
 
 use bytes::Bytes;
 use funk::internal::extension_state::Received;
+use funk::limits::MAX_STATE_BYTES;
 use funk::runtime::Environment;
+use funk::wal::volume::Volume;
 
 use super::{
     Group, Part, Replacement, Reply, Request, Rows, Work, digest_of, encode, size, take_rows,
@@ -16,7 +18,6 @@ use crate::store::disk::Detail;
 use crate::store::log::LogStore;
 use crate::store::log::progress::Progress;
 use crate::store::log::space::on_disk;
-use crate::store::log::transfer::check_fits_memory;
 use crate::store::table::{Ending, Partial, keys};
 
 /// The size of the member's own rows that are replaced at once.
@@ -31,6 +32,17 @@ pub(in crate::store::log) struct Session {
     end: u64,
     /// Whether rows were left out for lack of room. The deletions of this update may make room for them in the next.
     has_gaps: bool,
+}
+
+/// Fails before a node without a data directory exhausts its memory.
+fn check_fits_memory(volume: &Volume, bytes: u64) -> io::Result<()> {
+    if volume.is_durable() || bytes <= MAX_STATE_BYTES as u64 {
+        return Ok(());
+    }
+    let mib = bytes.div_ceil(1 << 20);
+    Err(io::Error::other(format!(
+        "the cluster has {mib} MiB of entities, which is too much for a node without a data directory (--data-dir)"
+    )))
 }
 
 impl LogStore {

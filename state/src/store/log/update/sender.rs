@@ -22,7 +22,7 @@ use crate::store::disk::Detail;
 use crate::store::log::LogStore;
 use crate::store::log::pace::Race;
 use crate::store::log::progress::{Progress, Reporter};
-use crate::store::log::transfer::page_bytes;
+use crate::store::log::update::page_bytes;
 use crate::store::table::{Ending, Totals, View, keys};
 
 /// A group ends with the row with which it reaches this size. A missed row costs that much on the link, as it does on the disk.
