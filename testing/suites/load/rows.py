@@ -7,8 +7,10 @@ import itertools
 import json
 import random
 import signal
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
 from ..cluster import Cluster, Node
 from .client import Response, failures, latency_ms, offer, request
@@ -164,6 +166,39 @@ async def kill(options: argparse.Namespace, role: int) -> tuple[str, bool]:
     return result, failed == 0 and longest <= failover + KILL_MARGIN
 
 
+def fixed_pool(options: argparse.Namespace, workers: int, *flags: str) -> contextlib.AbstractContextManager[Cluster]:
+    program = [sys.executable, str(Path(__file__).with_name("pool.py")), str(workers)]
+    routes = ["/start/{key} kind=proxy", "/url/{key} kind=proxy", "/inline/{key} kind=proxy state=inline"]
+    return Cluster.running(options.funk, program, "--state=log", *(f"--route={route}" for route in routes), *flags, *options.flags.split())
+
+
+def all_served(responses: list[Response]) -> tuple[str, bool]:
+    failed = failures(responses)
+    return f"{failed:,} of {len(responses):,} requests failed or took 3 s; their p99 is {latency_ms(responses, 99):,.0f} ms", failed == 0
+
+
+async def long_jobs(options: argparse.Namespace) -> tuple[str, bool]:
+    """Fails without the count of workers (rule Q6)."""
+    with fixed_pool(options, WORKERS, "--job=/job") as proxies:
+        jobs = range(4 * NODES * WORKERS)
+        await asyncio.gather(*(request(proxies.nodes[0].port, "POST", f"/start/j{number}", timeout=3) for number in jobs))
+        load = offer(QUIET_RATE, options.seconds, lambda n: request(proxies.nodes[n % NODES].port, "POST", f"/url/k{n}", timeout=3))
+        return all_served([response for _, response in await load])
+
+
+async def one_worker(options: argparse.Namespace) -> tuple[str, bool]:
+    """Fails without the flag: an inline request has the lock and waits for the worker, which waits for that lock."""
+    with fixed_pool(options, 1, "--key-concurrency=1") as proxies:
+        responses, end = list[Response](), time.monotonic() + options.seconds
+
+        async def client(path: str) -> None:
+            while time.monotonic() < end:
+                responses.append(await request(proxies.nodes[0].port, "POST", path, timeout=3))
+
+        await asyncio.gather(*map(client, ["/inline/busy", "/url/busy"] * 4))
+        return all_served(responses)
+
+
 ROWS: dict[str, tuple[str, Callable[[argparse.Namespace], Awaitable[tuple[str, bool]]]]] = {
     "follower": ("a follower pauses for 200 ms", lambda options: pauses(options, lambda nodes: stop(nodes[-1:], 0.2))),
     "leader": ("the leader pauses for 500 ms", lambda options: pauses(options, lambda nodes: stop(nodes[:1], 0.5))),
@@ -172,6 +207,8 @@ ROWS: dict[str, tuple[str, Callable[[argparse.Namespace], Awaitable[tuple[str, b
     "overload": (f"three times the capacity of {CAPACITY} requests a second", overload),
     "burst": (f"five times the capacity for {BURST_SECONDS} s, from clients that try three times for 1 s", burst),
     "busy-key": ("one key gets six times its capacity", busy_key),
+    "long-jobs": ("four times as many long jobs as a fixed pool has workers, beside 20 requests a second", long_jobs),
+    "one-worker": ("one worker serves a busy key through an inline route and another, with `--key-concurrency 1`", one_worker),
     "kill-owner": ("an owner that does not lead is killed", lambda options: kill(options, -1)),
     "kill-leader": ("the leader is killed", lambda options: kill(options, 0)),
 }
