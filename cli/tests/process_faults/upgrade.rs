@@ -142,6 +142,8 @@ fn upgraded_and_rolled_back_under_load_no_call_fails() {
     rollout.replace(1, new);
     // And back, under new leaders: the old release reads what they have written.
     rollout.make_leader(1);
+    // The only old node restarts among new ones. It knows no peer yet, so its first datagrams have version 1.
+    rollout.replace(2, old);
     rollout.replace(0, old);
     rollout.replace(1, old);
     rollout.wait_cluster_version(old.version);

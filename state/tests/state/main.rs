@@ -18,6 +18,7 @@ mod http;
 mod indexes;
 mod lapses;
 mod listing;
+mod old_clusters;
 mod postgres;
 mod processes;
 mod programs;

@@ -20,7 +20,6 @@ use super::journal::{Failure, Journal};
 use super::log_record::{Head, LogRecord, Origin, Replay};
 use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::engine::log::entry::LogMessage;
-use crate::engine::log::entry::LogMessage;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
 use crate::types::time::Time;
