@@ -381,6 +381,26 @@ funk::declare_mutants! {
     AppliedMessageUnnoticed = "applied-message-unnoticed",
     /// A handler that runs again gives its calls new identities (rule E28).
     RerunCallsAgain = "rerun-calls-again",
+    /// The receipt of a call expires although its timer, message or step can run again (rule E42).
+    ReceiptExpiresBeforeCause = "receipt-expires-before-cause",
+    /// The receipt of a call stays after its cause has ended (rule E42).
+    ReceiptOutlivesCause = "receipt-outlives-cause",
+    /// The steps of a kept job count as ended (rule E42).
+    KeptJobLosesReceipts = "kept-job-loses-receipts",
+    /// A call that differs from that of an earlier run takes effect too (rule E43).
+    DifferingCallRuns = "differing-call-runs",
+    /// A call is refused although its run has only changed the order of its calls (rule E43).
+    ReorderedCallRefused = "reordered-call-refused",
+    /// A request without a key is no cause of its calls (rule E28).
+    RouteCallsAgain = "route-calls-again",
+    /// A recorded response is bound only to three well-known headers (rule E13).
+    ReplayIgnoresOtherHeaders = "replay-ignores-other-headers",
+    /// A long body is known by its length alone (rule E13).
+    ReplayIgnoresLongBody = "replay-ignores-long-body",
+    /// Behind the proxy, a PUT or a DELETE gets no receipt (rule E6b).
+    PutRunsAgain = "put-runs-again",
+    /// A gRPC-Web call that fails in its body is committed (rule E3).
+    WebFailureCommits = "web-failure-commits",
     /// Equal calls of one run share an idempotency key (rule E28).
     EqualCallsMerged = "equal-calls-merged",
     /// A timer's firing is known only by the time at which it is due (rule E28).

@@ -72,6 +72,11 @@ impl Fault {
         Self::new(StatusCode::CONFLICT, 10, text)
     }
 
+    pub(super) fn unknown_cause() -> Self {
+        let text = "the proxy has restarted since the request of this call; let its client retry";
+        Self::new(StatusCode::GONE, 10, text)
+    }
+
     pub(super) fn unknown_step() -> Self {
         Self::invalid("`funk-step` must be the id of a step that has begun at this URL")
     }
