@@ -226,8 +226,6 @@ fn find_owner(
 
 impl Client {
     /// Watches which nodes offer an endpoint. Polls the cluster every second; while no node responds, the list is unchanged.
-    ///
-    /// Nodes of protocol version 1 do not report endpoints to clients.
     pub fn endpoints(&self, name: &str) -> Endpoints {
         Endpoints {
             name: name.to_owned(),

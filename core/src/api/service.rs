@@ -38,8 +38,6 @@ pub struct ServiceRequest {
 
 impl ServiceRequest {
     /// The authenticated origin of the call, whichever node forwarded it. Use this for authorization.
-    ///
-    /// Protocol version 1 does not carry it: a client's call that such a node forwards looks like that node's own call.
     pub fn caller(&self) -> Caller {
         let context = self.cluster.context();
         context.map_or_else(

@@ -118,7 +118,7 @@ pub enum Input {
     StoreReplaced(StoreId),
     /// On a non-member: the newest cluster, leader and map that the members report (rule M25).
     Observed {
-        /// The cluster of the map. Members of protocol version 1 do not name it.
+        /// The cluster of the map.
         cluster: Option<ClusterId>,
         /// The leader, if one is known.
         leader: Option<NodeId>,

@@ -44,9 +44,9 @@ impl Reports {
 
     /// The reports with a map of the followed cluster.
     fn own(&self) -> impl Iterator<Item = &(Report, u64)> {
-        self.by_member.values().filter(|(report, _)| {
-            report.map.shards() > 0 && (report.cluster.is_none() || report.cluster == self.cluster)
-        })
+        self.by_member
+            .values()
+            .filter(|(report, _)| report.map.shards() > 0 && report.cluster == self.cluster)
     }
 
     /// Another cluster with a leader, if the followed one has none and was not recovered from it.

@@ -306,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         self.wait_if_starting().await?;
         if is_unfinished {
-            // Other members may need this snapshot, and older releases cannot read an unfinished one.
+            // Other members may need this snapshot, so it is finished at once.
             let mut builder = self.get_snapshot_builder().await;
             builder.replaces = true;
             builder.build_snapshot().await?;

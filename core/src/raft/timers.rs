@@ -21,7 +21,7 @@ use crate::types::time::Time;
 use crate::types::timing::Timing;
 
 /// A pause never makes the gap between heartbeats longer than this, however long the leader's own timeouts are. A non-voter with
-/// `lan` timing considers its leader lost after twice this time, and nodes of protocol version 1 do not scale their timeouts.
+/// `lan` timing considers its leader lost after twice this time.
 const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(120);
 
 impl LocalMember {

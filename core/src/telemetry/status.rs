@@ -75,7 +75,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub traffic: TrafficCounts,
     /// How many more voters can fail before the cluster stops (rule M17). `None` if the node does not know the voters: it is a
-    /// non-member, has not joined yet, or uses protocol version 3 or older.
+    /// non-member, or has not joined yet.
     #[serde(default)]
     pub fault_tolerance: Option<u32>,
     /// Why no voter should be stopped now, and the remedy. See [`settled`](Self::settled).
@@ -90,10 +90,10 @@ pub struct NodeStatus {
     /// The [application's version](crate::Builder::app_version) on each member that states one.
     #[serde(default)]
     pub app_versions: BTreeMap<NodeId, String>,
-    /// Everything that is wrong with the node, the most severe first. Empty if it uses protocol version 4 or older.
+    /// Everything that is wrong with the node, the most severe first.
     #[serde(default)]
     pub conditions: Vec<Condition>,
-    /// How long a failover would take now, and why. `None` if the node runs release 0.1.1 or an older one.
+    /// How long a failover would take now, and why.
     #[serde(default)]
     pub failover: Option<Failover>,
 }

@@ -93,8 +93,6 @@ impl Request {
     /// Attaches a name and a value, which the service finds in
     /// [`ServiceRequest::metadata`](crate::ServiceRequest::metadata): for example a tenant, or the trace that the call belongs to
     /// (`traceparent`). All names and values together have at most [`MAX_METADATA_BYTES`].
-    ///
-    /// Nodes and clients of protocol version 1 drop it.
     #[doc(alias = "header")]
     pub fn metadata(mut self, name: &str, value: impl Into<Bytes>) -> Self {
         self.metadata.set(name, value.into());

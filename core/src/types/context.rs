@@ -109,7 +109,7 @@ impl<'de> Deserialize<'de> for Metadata {
     }
 }
 
-/// Caller and metadata as nodes send them, since protocol version 2.
+/// Caller and metadata as nodes send them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Context {
     pub(crate) caller: Caller,

@@ -1,7 +1,7 @@
 //! The cluster's register: one small value in the log, in which `funk-state` remembers its store (rule P8).
 //!
-//! A write is an application entry that is guarded by [`SHARD`], with the expected revision as its epoch. Older releases reject such an
-//! entry as stale, and so does this one until the cluster has reached [its version](super::versions::stored::REGISTER).
+//! A write is an application entry that is guarded by [`SHARD`], with the expected revision as its epoch. Such an
+//! entry is rejected as stale until the cluster has reached [its version](super::versions::stored::REGISTER).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

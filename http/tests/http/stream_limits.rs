@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use bytes::Bytes;
 use funk::Cluster;
-use funk::limits::MAX_CALLS_TO_SERVICE;
+use funk::limits::MAX_STREAMS_TO_PEER;
 use funk_http::{BoxError, EXECUTED, ShardLayer, Sharded, WHOLE_BYTES, key};
 use funk_quic::QuicConfig;
 use futures_util::StreamExt;
@@ -168,6 +168,26 @@ async fn says_back(socket: &mut TokioIo<Upgraded>, bytes: &[u8]) {
 
 async fn soon(test: impl Future<Output = ()>) {
     timeout(PATIENCE * 2, test).await.expect("the test hangs");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
+async fn beyond_the_limit_connections_are_rejected_and_bodies_pass() {
+    soon(async {
+        let pair = Pair::start().await;
+        let mut sockets = pair.connect_idle(MAX_STREAMS_TO_PEER * 80 / 100).await;
+        let path = format!("/echo/{}", pair.key);
+        let rejected = request_upgrade(&pair.origin, &path).await;
+        assert_eq!(rejected.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(rejected.headers()[EXECUTED], "no");
+        pair.round_trip(4 * WHOLE_BYTES).await;
+        sockets.truncate(10);
+        while request_upgrade(&pair.origin, &path).await.status() == StatusCode::SERVICE_UNAVAILABLE
+        {
+        }
+        pair.stop().await;
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

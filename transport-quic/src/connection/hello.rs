@@ -10,8 +10,8 @@
 //! boot id:       u64
 //! dial number:   u64     counts the dials of this incarnation; of two connections one way, the later one is kept
 //! oldest, newest version of the protocol that it speaks: u8 each
-//! cluster id:    u128    since version 4, and only from a node that has joined a cluster; 0 stands for none
-//! rank:          u64     since version 5, after a cluster id, and only from a node that serves (rule B4b)
+//! cluster id:    u128    only from a node that has joined a cluster; 0 stands for none
+//! rank:          u64     after a cluster id, and only from a node that serves (rule B4b)
 //! anything else: ignored, for later versions
 //! ```
 //!

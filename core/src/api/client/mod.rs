@@ -102,12 +102,9 @@ struct Shared {
 
 impl Shared {
     async fn status(&self, addr: SocketAddr) -> Result<NodeStatus, CallError> {
-        self.ask(
-            addr,
-            StreamKind::Status,
-            &status::REQUEST,
-            crate::wire::decode,
-        )
+        self.ask(addr, StreamKind::Status, &status::REQUEST, |bytes| {
+            crate::wire::decode(bytes)
+        })
         .await
     }
 

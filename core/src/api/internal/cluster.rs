@@ -26,7 +26,7 @@ use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::MAX_STREAMS_TO_PEER;
 use crate::types::register::{self, Register};
 use crate::types::time::Time;
-use crate::types::versions::{OLDEST, since, stored};
+use crate::types::versions::{since, stored};
 use crate::wire::encode;
 
 /// Buffer size in each direction of a stream from a node to itself.
@@ -107,7 +107,8 @@ impl Cluster {
     /// Returns once the cluster has a version that this release speaks (rule V3), or the node has stopped. A node without a log does not wait.
     pub async fn await_spoken_version(&self) {
         let node = self.node();
-        let is_spoken = || self.cluster_version() >= OLDEST || node.raft.load().is_none();
+        let is_spoken =
+            || self.cluster_version() >= node.versions.oldest || node.raft.load().is_none();
         let mut changes = node.changes.subscribe();
         drop(changes.wait_for(|_| is_spoken() || node.is_stopped()).await);
     }

@@ -47,9 +47,9 @@ pub(super) enum Packet {
     Join(Identity),
     /// The receiver belongs to another cluster with the same name, and its gossip is rejected.
     Refusal(Identity),
-    /// The sender's cluster was replaced by this recovered one (rule B4a). Since version 4.
+    /// The sender's cluster was replaced by this recovered one (rule B4a).
     Replaced(Identity, ClusterId),
-    /// A rival of the receiver's cluster: the sender, or one that it has met (rule B4b). Since version 5.
+    /// A rival of the receiver's cluster: the sender, or one that it has met (rule B4b).
     Rival(Identity, Rival),
 }
 

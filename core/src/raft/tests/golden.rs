@@ -87,15 +87,10 @@ fn calls() -> Vec<(&'static str, Call)> {
         total: 1_000,
         bytes: Bytes::from_static(b"chunk"),
     };
-    let bytes = bytes::Bytes::from_static(b"rows");
-    let next = Some(bytes::Bytes::from_static(b"n"));
-    let page = rpc::TransferPart {
+    let query = rpc::TransferQuery {
         vote: leader(),
         needed: LogIndex(300),
-        page: Some((
-            position(),
-            crate::raft::extension_state::Page { bytes, next },
-        )),
+        page: None,
     };
     vec![
         ("append", Call::Append(append)),
@@ -105,7 +100,7 @@ fn calls() -> Vec<(&'static str, Call)> {
         ("transfer", Call::TransferLeader(transfer)),
         ("snapshot", Call::Snapshot(chunk)),
         ("recall", Call::RollbackCheck(knowledge())),
-        ("page", Call::Transfer(page)),
+        ("needs-update", Call::Transfer(query)),
         (
             "update",
             Call::Update(rpc::UpdatePart {
@@ -115,13 +110,6 @@ fn calls() -> Vec<(&'static str, Call)> {
             }),
         ),
     ]
-}
-
-fn position() -> rpc::TransferPosition {
-    rpc::TransferPosition {
-        end: LogIndex(400),
-        cursor: bytes::Bytes::from_static(b"c"),
-    }
 }
 
 fn replies() -> Vec<(&'static str, Reply)> {
@@ -152,10 +140,10 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("snapshot", snapshot),
         ("recall", Reply::RollbackCheck(knowledge())),
         (
-            "next-page",
-            Reply::Transfer(rpc::TransferReply::Continue(Some(position()))),
+            "needs-update",
+            Reply::Transfer(rpc::TransferReply::Continue(None)),
         ),
-        ("last-page", Reply::Transfer(rpc::TransferReply::Complete)),
+        ("up-to-date", Reply::Transfer(rpc::TransferReply::Complete)),
         ("update", Reply::Update("n".into())),
         ("malformed", Reply::Rejected(Rejection::Malformed)),
         ("other-version", Reply::Rejected(Rejection::OtherVersion)),

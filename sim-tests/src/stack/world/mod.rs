@@ -13,6 +13,7 @@ use funk::recover::force_new_cluster_on;
 use funk::store::sim_disk::SimDisk;
 use funk::time::Time;
 use funk::timing::Timing;
+use funk::versions::VersionRange;
 use funk::{Balance, Builder, Cluster};
 use funk_sim::runner::Watchdog;
 use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
@@ -65,6 +66,7 @@ impl fmt::Display for Failure {
 /// A release and its configuration.
 #[derive(Clone)]
 pub(super) struct Installed {
+    versions: VersionRange,
     /// The node's first disk, if its entities are to be migrated.
     first_disk: Option<SimDisk>,
     timing: Timing,
@@ -131,6 +133,7 @@ impl World {
         let shared = Shared::new(count, trace.then(Trace::default));
         let replicas = Arc::new(Mutex::new(vec![Replica::default(); count]));
         let installed = Installed {
+            versions: VersionRange::SPOKEN,
             first_disk: None,
             timing: plan.timing.clone(),
             app_version: "v1",
@@ -175,7 +178,9 @@ impl World {
                 if let (Some(disk), Some(plan)) = (&installed.first_disk, plan.entities) {
                     prepare_migration(disk, plan.migrates_format, node.run, &shared);
                 }
-                let builder = builder.timing(installed.timing.clone());
+                let builder = builder
+                    .versions(installed.versions)
+                    .timing(installed.timing.clone());
                 if plan.manners.slow_state > 0.0 {
                     let pace = plan.manners.pace(&node.environment, shared.clone());
                     node.environment.pace_state(pace);

@@ -78,7 +78,7 @@ fn lock_elsewhere(dir: &FencedDir) -> File {
 /// closed when no thread has the work any more.
 fn abandon_work(dir: &FencedDir) -> mpsc::UnboundedReceiver<()> {
     let (sender, worked) = mpsc::unbounded_channel();
-    let work = move |_: &mut Fence| {
+    let work = move |_: &Fence| {
         sender.send(()).unwrap();
         Ok(())
     };

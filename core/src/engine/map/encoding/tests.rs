@@ -5,7 +5,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::map::placement::{Candidate, place};
 use crate::types::ids::{BootId, Instance, NodeId, ShardId, WorkerId};
-use crate::types::versions::since;
 
 fn nodes(count: u64) -> Vec<Candidate> {
     let instance = |n: u64| Instance {
