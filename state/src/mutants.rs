@@ -111,6 +111,10 @@ funk::declare_mutants! {
     ExpiryInterruptsProgram = "expiry-interrupts-program",
     /// An event stream continues after its entity was deleted (rule E24).
     GrantOutlivesEntity = "grant-outlives-entity",
+    /// A reader that was authorised for an empty key gets the log of whoever creates it (rule E24).
+    VacantGrantCoversEntity = "vacant-grant-covers-entity",
+    /// A subscription continues with its key's next entity (rule E24).
+    SubscriptionOutlivesEntity = "subscription-outlives-entity",
     /// A stream or a tail lasts for ever unless the program limits it (rule E24a).
     ReaderNeverRechecked = "reader-never-rechecked",
     /// A restore keeps the ids of logs (rule E25).
@@ -231,6 +235,10 @@ funk::declare_mutants! {
     StoredInboxStays = "stored-inbox-stays",
     /// An entity is left out of an index without a row that records the omission (rule X5).
     SkippedEntityUnreported = "skipped-entity-unreported",
+    /// An index answers although it leaves an entity out (rule X5).
+    PartialIndexAnswers = "partial-index-answers",
+    /// The function of an index changes without a new version, and nothing notices (rule X7).
+    ChangedFunctionUnnoticed = "changed-function-unnoticed",
     /// The version of an index falls while a program still has the newer one (rule X6).
     IndexVersionFallsEarly = "index-version-falls-early",
     /// A repeating timer fires once for each time that it has missed (rule E27).
@@ -409,6 +417,10 @@ funk::declare_mutants! {
     CauseNotDurable = "cause-not-durable",
     /// A rejected message is consumed without being kept (rule E29).
     RejectedMessageLost = "rejected-message-lost",
+    /// A rejection that its sender was not told of raises no condition (rule E29).
+    RejectionUnreported = "rejection-unreported",
+    /// Such a rejection is erased to make room for another (rule E29).
+    UnhandledRejectionErased = "unhandled-rejection-erased",
     /// Background work runs at full speed while it slows requests (rule E32).
     BurstsUnpaced = "bursts-unpaced",
     /// Only the handlers that have just begun are limited (rule E32).
