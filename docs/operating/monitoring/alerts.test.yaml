@@ -149,6 +149,7 @@ tests:
       - { series: 'funk_condition{job="shop",instance="a",condition="timers-late"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="messages-late"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="messages-rejected"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failing"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="jobs-failed"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="signals-unread"}', values: 0 1 0x7 1x10 0x9 }
@@ -177,6 +178,7 @@ tests:
           - { labels: '{alertname="FunkTimersLate",condition="timers-late"}', value: 1 }
           - { labels: '{alertname="FunkMessagesFail",condition="messages-failing"}', value: 1 }
           - { labels: '{alertname="FunkMessagesLate",condition="messages-late"}', value: 1 }
+          - { labels: '{alertname="FunkMessagesRejected",condition="messages-rejected"}', value: 1 }
           - { labels: '{alertname="FunkJobsFail",condition="jobs-failing"}', value: 1 }
           - { labels: '{alertname="FunkJobsHaveFailed",condition="jobs-failed"}', value: 1 }
           - { labels: '{alertname="FunkSignalsUnread",condition="signals-unread"}', value: 1 }

@@ -195,6 +195,14 @@ groups:
         annotations:
           summary: "Messages are late on {{ $labels.node }}"
           description: "`funk state messages --waiting` lists their receivers. Their handlers are slower than their senders."
+      - alert: FunkMessagesRejected
+        expr: funk_condition{condition="messages-rejected"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages were rejected, and their senders do not know"
+          description: "`funk state messages --rejected` lists them. Resend or discard them."
       - alert: FunkJobsFail
         expr: funk_condition{condition="jobs-failing"} == 1
         for: 5m
