@@ -61,6 +61,11 @@ impl Fault {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, 8, text)
     }
 
+    pub(super) fn log_ended() -> Self {
+        let text = "the log was cleared, or its entity was deleted or may have been; authorise the reader again, and wait without `after`";
+        Self::new(StatusCode::CONFLICT, 10, text)
+    }
+
     pub(super) fn conflict() -> Self {
         let text = "the value has changed since it was read, before the response began; roll back and read it again";
         Self::new(StatusCode::CONFLICT, 10, text)

@@ -29,29 +29,34 @@ pub(super) async fn entries(
     let (after, timeout) = (query.parse("after")?, waits::timeout(&mut query)?);
     query.end()?;
     let header = headers.get(CURSOR).map(HeaderValue::as_bytes);
-    let cursor = match (header, after.and_then(LogCursor::in_log_of), session) {
-        (None, ..) => LogCursor::UNBOUND,
-        (Some(b"after"), Some(cursor), _) => cursor,
-        (Some(b"new" | b"after"), _, None) => LogCursor::since(None),
-        (Some(b"new" | b"after"), _, Some(session)) => {
+    let text = header.unwrap_or(b"after");
+    let cursor = match (text, after.and_then(LogCursor::in_log_of), session) {
+        (b"after", Some(cursor), _) => cursor,
+        (b"new" | b"after", _, None) => LogCursor::since(None),
+        (b"new" | b"after", _, Some(session)) => {
             let reply = urls::call(&session, Operation::Following(kind.clone(), key.clone())).await;
             match reply.ok_or_else(Fault::gone)?? {
                 Reply::Seen(begun) => LogCursor::since(Some(begun)),
                 _ => LogCursor::since(None),
             }
         }
-        (Some(text), ..) => LogCursor::decode(text).ok_or_else(|| {
+        _ => LogCursor::decode(text).ok_or_else(|| {
             Fault::invalid("`funk-cursor` must be `new`, `after`, or a cursor from the proxy")
         })?,
     };
     let mut cursor = cursor.or_after(after);
     let page = cursor.next_page(client, &kind, key, log, timeout).await?;
+    // A program that sends no cursor would overlook `ended`.
+    if page.has_ended && header.is_none() {
+        return Err(Fault::log_ended());
+    }
     let entries = Value::from_iter(page.entries.iter().map(collections::entry));
-    let reply = match header {
-        Some(_) => {
-            json!({"entries": entries, "cursor": cursor.to_string(), "gap": page.has_gap, "ended": page.has_ended})
-        }
-        None => json!({"entries": entries}),
-    };
+    let reply = json!({
+        "entries": entries,
+        "cursor": cursor.to_string(),
+        "gap": page.has_gap,
+        "ended": page.has_ended,
+        "created": page.is_created,
+    });
     Ok(Reply::Json(reply.to_string()))
 }

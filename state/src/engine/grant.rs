@@ -71,8 +71,18 @@ pub(crate) struct Grant {
     log: Option<CollectionId>,
     /// `None` if the owner runs an earlier release, which reports no deletions.
     seen: Option<Seen>,
-    /// Whether the entity did not exist. The grant then covers the next one with its key.
+    /// Whether the entity did not exist. The grant then lasts until one is created.
     is_vacant: bool,
+}
+
+/// What a later report of the owner means for a reader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Renewal {
+    Holds,
+    /// The key was empty, and now has an entity. The reader stays with that one, but has to be authorised for it.
+    Created,
+    /// The entity was deleted, or may have been.
+    Ended,
 }
 
 impl Grant {
@@ -89,8 +99,8 @@ impl Grant {
         self.log.is_some() && self.log != log
     }
 
-    /// Takes a later report of the owner, and returns whether the grant still holds.
-    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> bool {
+    /// Takes a later report of the owner.
+    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> Renewal {
         let holds = match life.zip(self.seen) {
             _ if mutated(Mutant::GrantOutlivesEntity) => true,
             // The life is read after the log, so it may know of a deletion that the log does not show yet.
@@ -102,22 +112,26 @@ impl Grant {
                 .map_or(self.is_vacant, |is_deleted| !is_deleted),
             None => self.log.is_none() && (self.seen.is_none() || self.is_vacant),
         };
-        if holds {
-            let is_vacant = self.is_vacant && life.is_none_or(|life| !life.exists);
-            *self = Self {
-                is_vacant: is_vacant && log.is_none(),
-                ..Self::new(log, life)
-            };
+        if !holds {
+            return Renewal::Ended;
         }
-        holds
+        let was_vacant = self.is_vacant;
+        *self = Self {
+            is_vacant: was_vacant && log.is_none() && life.is_none_or(|life| !life.exists),
+            ..Self::new(log, life)
+        };
+        match was_vacant && !self.is_vacant && !mutated(Mutant::VacantGrantCoversEntity) {
+            true => Renewal::Created,
+            false => Renewal::Holds,
+        }
     }
 }
 
 /// Which entity a program's own read of a log stays with. Part of the cursors that programs hold, by position.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Binding {
-    /// Each one that has the key.
-    Any,
+    /// Like the next, but it ends before its log exists only if a deletion since this point is known.
+    Own(Option<Seen>),
     /// The one that its first read finds.
     First,
     /// The one that had the key at this point.
@@ -126,21 +140,18 @@ pub(crate) enum Binding {
 }
 
 impl Binding {
-    /// Takes a report of the owner, and returns whether the read may continue.
-    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> bool {
-        match self {
-            Self::Any => true,
-            Self::Granted(grant) => grant.renew(log, life),
-            Self::Since(seen)
-                if life.and_then(|life| life.is_deleted_since(*seen)) != Some(false) =>
-            {
-                false
-            }
-            Self::First | Self::Since(_) => {
-                *self = Self::Granted(Grant::new(log, life));
-                true
-            }
-        }
+    /// Takes a report of the owner.
+    pub(crate) fn renew(&mut self, log: Option<CollectionId>, life: Option<&Life>) -> Renewal {
+        let is_deleted = |seen: Seen| life.and_then(|life| life.is_deleted_since(seen));
+        *self = match self {
+            Self::Own(_) if mutated(Mutant::SubscriptionOutlivesEntity) => return Renewal::Holds,
+            Self::Granted(grant) => return grant.renew(log, life),
+            Self::Own(Some(seen)) if is_deleted(*seen) == Some(true) => return Renewal::Ended,
+            Self::Since(seen) if is_deleted(*seen) != Some(false) => return Renewal::Ended,
+            Self::Own(_) if log.is_none() => Self::Own(life.map(|life| life.now)),
+            Self::Own(_) | Self::First | Self::Since(_) => Self::Granted(Grant::new(log, life)),
+        };
+        Renewal::Holds
     }
 }
 
@@ -148,6 +159,7 @@ impl Binding {
 mod tests {
     use funk::Epoch;
 
+    use super::Renewal::{Created, Ended, Holds};
     use super::*;
     use crate::store::batch::Fence;
 
@@ -173,12 +185,12 @@ mod tests {
         let hidden = [&["a", "a"][..], &["b"; MAX_DELETIONS]].concat();
         // For a log that exists and stays, one that is created, and an entity that is created.
         for (later, expected) in [
-            (Some(life(1, &["a", "b"], true)), [true, true, true]),
-            (Some(life(1, &["a", "a"], true)), [false, false, false]),
-            (Some(life(1, &hidden, true)), [true, false, true]),
-            (Some(life(2, &[], true)), [true, false, true]),
-            (Some(life(2, &["a"], true)), [false, false, false]),
-            (None, [true, false, true]),
+            (Some(life(1, &["a", "b"], true)), [Holds, Holds, Created]),
+            (Some(life(1, &["a", "a"], true)), [Ended, Ended, Ended]),
+            (Some(life(1, &hidden, true)), [Holds, Ended, Created]),
+            (Some(life(2, &[], true)), [Holds, Ended, Created]),
+            (Some(life(2, &["a"], true)), [Ended, Ended, Ended]),
+            (None, [Holds, Ended, Created]),
         ] {
             let holds = [(Some(CollectionId(7)), true), (None, true), (None, false)].map(
                 |(log, exists)| {
@@ -193,7 +205,8 @@ mod tests {
     #[test]
     fn e24_the_grant_of_an_earlier_release_ends_with_its_first_log() {
         let mut grant = Grant::new(None, None);
-        assert!(grant.renew(None, None) && grant.renew(Some(CollectionId(7)), None));
-        assert!(!grant.renew(Some(CollectionId(8)), None) && !grant.renew(None, None));
+        let logs = [None, Some(CollectionId(7)), Some(CollectionId(8)), None];
+        let renewals = logs.map(|log| grant.renew(log, None));
+        assert_eq!(renewals, [Holds, Holds, Ended, Ended]);
     }
 }

@@ -37,9 +37,12 @@ fn rows(kind: &str, key: &[u8], content: &Content) -> BTreeSet<Bytes> {
     rows
 }
 
-/// The rows of notes about jobs and of tickets that differ between two heads (rules W14, W15 and W19).
+/// The rows of notes and of tickets that differ between two heads (rules W14, W15, W19 and E29).
 fn note_deliveries(entity: &RecordKey, old: &Head, new: &Head) -> Vec<(ShardId, Change)> {
-    let has_changed = old.kept != new.kept || old.left != new.left || old.tickets != new.tickets;
+    let has_changed = old.kept != new.kept
+        || old.left != new.left
+        || old.tickets != new.tickets
+        || old.unhandled != new.unhandled;
     let Some((kind, key)) = has_changed.then(|| entity.as_entity()).flatten() else {
         return Vec::new();
     };
@@ -174,6 +177,7 @@ impl Shard {
             }
         }
         if let Some(slot) = self.slots.get(&lock.key) {
+            new.note_changed_functions(&slot.record.content);
             edits.terms = self
                 .catalog
                 .deliveries(&lock.key, &slot.record.content, new);

@@ -85,6 +85,9 @@ pub(crate) struct Head {
     /// What identifies the firing of a timer that does not repeat, where its due time does not (rule E28).
     #[serde(skip)]
     pub(crate) firings: BTreeMap<String, u64>,
+    /// The id of the newest rejected message whose sender was not told (rule E29).
+    #[serde(skip)]
+    pub(crate) unhandled: Option<u64>,
 }
 
 static EMPTY: Head = Head {
@@ -99,6 +102,7 @@ static EMPTY: Head = Head {
     expires_ms: None,
     repeats: BTreeMap::new(),
     firings: BTreeMap::new(),
+    unhandled: None,
 };
 
 impl Head {
@@ -163,10 +167,12 @@ impl Head {
             tickets,
             expires_ms,
             repeats,
+            unhandled,
         } = self;
         (maps, logs, jobs) == (&other.maps, &other.logs, &other.jobs)
             && (kept, left, tickets) == (&other.kept, &other.left, &other.tickets)
             && (waits, expires_ms, repeats) == (&other.waits, &other.expires_ms, &other.repeats)
+            && *unhandled == other.unhandled
     }
 
     /// Derived terms do not, because they are discarded unless their index is declared.

@@ -12,6 +12,7 @@ use crate::format::head::{Head, Terms};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::format::record::{BYTES_VERSION, Content, Record, RecordKey, State};
+use crate::mutants::{Mutant, mutated};
 use crate::store::batch::row_bytes;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::{
@@ -35,6 +36,9 @@ const END: u8 = 1;
 /// In place of `END`, after an empty term: the index leaves the entity out. These rows precede all others.
 const SKIPPED: u8 = 0;
 const MAX_REASON_BYTES: usize = 256;
+/// Why an index leaves out an entity whose state has had two sets of terms (rule X7). Records hold this text, so it must not change.
+const CHANGED_FUNCTION: &str =
+    "its state has got other terms in the same version of the index; raise that version";
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct IndexId {
@@ -167,6 +171,11 @@ impl IndexId {
             .into()
     }
 
+    /// The rows of all such entities. A listing has none.
+    pub(crate) fn all_skipped(&self) -> Option<Range<Bytes>> {
+        (!self.is_listing()).then(|| prefixed(self.skipped(b"")))
+    }
+
     /// The rows of all terms.
     pub(crate) fn terms(&self) -> Range<Bytes> {
         self.row(b"", b"")..self.starting_with(b"").end
@@ -262,6 +271,24 @@ impl Content {
         let own = self.head().indexes.get(index);
         self.state.is_some()
             && own.is_none_or(|own| own.version != version || own.failure.is_some())
+    }
+
+    /// Rule X7: leaves the entity out of a version of an index that has given its state other terms, now or before.
+    pub(crate) fn note_changed_functions(&mut self, stored: &Self) {
+        for (name, old) in &stored.head().indexes {
+            let new = self.head().indexes.get(name);
+            let Some(new) = new.filter(|new| new.version == old.version && *new != old) else {
+                continue;
+            };
+            let has_changed = match &old.failure {
+                Some(failure) => failure == CHANGED_FUNCTION,
+                None => new.version != EXPLICIT && self.state == stored.state,
+            };
+            if has_changed && !mutated(Mutant::ChangedFunctionUnnoticed) {
+                let failed = Terms::failed(old.version, &Error::invalid(CHANGED_FUNCTION));
+                self.edit_head(|head| head.indexes.insert(name.clone(), failed));
+            }
+        }
     }
 
     /// Replaces all terms that were derived from an earlier state (rule X4).

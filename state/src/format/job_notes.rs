@@ -1,4 +1,5 @@
-//! What an entity's record says about jobs that have ended, and the rows in shard 0 that list it (rules W14 and W15).
+//! What an entity's record says about jobs that have ended and about rejected messages, and the rows in shard 0 that list it (rules W14, W15
+//! and E29).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -35,6 +36,8 @@ pub(crate) enum List {
     Kept,
     Unread,
     Reported,
+    /// The entities with rejected messages that no sender has handled. Its rows name no job.
+    Rejected,
 }
 
 fn push_name(term: &mut Vec<u8>, name: &str) {
@@ -62,6 +65,7 @@ impl List {
             Self::Kept => "kept",
             Self::Unread => "unread",
             Self::Reported => "reported",
+            Self::Rejected => "rejected",
         };
         IndexId::new("", name)
     }
@@ -115,7 +119,9 @@ impl Head {
             };
             (list.row(job, kind, key), value(left))
         });
-        kept.chain(left).collect()
+        let rejected = self.unhandled.iter();
+        let rejected = rejected.map(|id| (List::Rejected.row("", kind, key), value(id)));
+        kept.chain(left).chain(rejected).collect()
     }
 }
 

@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 
 use crate::format::head::StoredMessage;
-use crate::format::record::{Content, RecordKey};
+use crate::format::record::{Content, RecordKey, State};
 
 /// The receiver's map with its rejected messages. No program behind the proxy can name it.
 pub(crate) const MAP: &str = "funk rejected";
@@ -30,6 +30,19 @@ pub(crate) struct Rejection {
     pub(crate) status: Option<u16>,
     pub(crate) reason: String,
     pub(crate) rejected_ms: u64,
+}
+
+impl Rejection {
+    /// The id and the rejection in a row of [`MAP`], unless that row is a body or is corrupt.
+    pub(crate) fn of_row(item: &[u8], row: &State) -> Option<(u64, Self)> {
+        let id = id_of(item).filter(|id| rows(*id)[1].as_bytes() == item)?;
+        Some((id, serde_json::from_slice(&row.data).ok()?))
+    }
+
+    /// Whether the sender has got the message back.
+    pub(crate) fn is_handled(&self) -> bool {
+        self.message.contains(SENDER)
+    }
 }
 
 /// Tells a sender of a rejection. Encoded by position.
@@ -68,7 +81,10 @@ impl Content {
             return !self.is_empty();
         }
         let mut own = self.clone();
-        own.edit_head(|head| head.maps.remove(MAP));
+        own.edit_head(|head| {
+            head.maps.remove(MAP);
+            head.unhandled = None;
+        });
         !own.is_empty()
     }
 }
@@ -106,6 +122,18 @@ mod tests {
             })
             .unwrap(),
             b"\x04\0\x01ka\x01\x99\x03\x02no\x11M notify=AAFrYQ==\x03\x02{}"
+        );
+        let head = crate::format::head::Head {
+            unhandled: Some(7),
+            ..Default::default()
+        };
+        assert_eq!(head.encode(), b"\0\0\0\0\x16\x02\x01\x07");
+        assert_eq!(
+            Vec::from_iter(head.note_rows("k", b"a")),
+            [(
+                b"\x09\0\x08rejected\0\xff\x01k\0\x01a"[..].into(),
+                b"\x07"[..].into()
+            )]
         );
         assert_eq!(
             rows(7),

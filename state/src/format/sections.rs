@@ -18,6 +18,7 @@ const LEFT: u8 = 12;
 const TICKETS: u8 = 13;
 const REPEATS: u8 = 20;
 const FIRINGS: u8 = 21;
+const UNHANDLED: u8 = 22;
 
 /// The fields that serde skips. A field is empty if it has its default.
 impl Head {
@@ -34,6 +35,7 @@ impl Head {
         write(TICKETS, &self.tickets, out);
         write(REPEATS, &self.repeats, out);
         write(FIRINGS, &self.firings, out);
+        write(UNHANDLED, &self.unhandled, out);
     }
 
     fn decode_section(&mut self, tag: u8, bytes: &[u8]) -> Result<(), String> {
@@ -50,6 +52,7 @@ impl Head {
             TICKETS => self.tickets = read(bytes)?,
             REPEATS => self.repeats = read(bytes)?,
             FIRINGS => self.firings = read(bytes)?,
+            UNHANDLED => self.unhandled = read(bytes)?,
             _ => {
                 return Err(format!(
                     "its record has a section of type {tag}; upgrade this node"

@@ -32,6 +32,8 @@ pub struct RejectedMessage {
     pub reason: String,
     /// When it was rejected, in milliseconds since 1970.
     pub rejected_ms: u64,
+    /// Whether its sender has got it back. Otherwise it raises the condition `messages-rejected`.
+    pub is_handled: bool,
 }
 
 impl RejectedMessage {
@@ -48,6 +50,7 @@ impl RejectedMessage {
                 message: Some(type_of(&rejection.message).to_owned()),
                 ..body
             },
+            is_handled: rejection.is_handled(),
             status: rejection.status,
             reason: rejection.reason,
             rejected_ms: rejection.rejected_ms,

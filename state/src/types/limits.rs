@@ -117,7 +117,7 @@ pub const MAX_RATE_PERIOD: Duration = Duration::from_secs(31 * 86_400);
 pub const MAX_LIMITED_STEPS: usize = 64;
 /// So many different calls of one run of a handler or step get a derived idempotency key. Further ones may take effect again in a rerun.
 pub const MAX_DERIVED_CALLS: usize = 65_536;
-/// An entity keeps so many rejected messages, and deletes the oldest.
+/// An entity keeps so many rejected messages. It then deletes the oldest that its sender has got back, or else its inbox is blocked.
 pub const MAX_REJECTED_MESSAGES: usize = 1_000;
 /// Maximum size of a message whose sender is told of its rejection, in bytes. That commit holds it twice.
 pub const MAX_RETURNED_MESSAGE_BYTES: usize = 256 << 10;

@@ -1,4 +1,4 @@
-//! Listings and indexes: rules X1 to X6.
+//! Listings and indexes: rules X1 to X7.
 
 use std::io::Cursor;
 use std::sync::atomic::Ordering::Relaxed;
@@ -45,7 +45,8 @@ fn set(tags: &str, price: i64) -> Do {
     Do::Set(Order { tags, price })
 }
 
-/// The program in one of its versions. The first has no index, and the third has the prices negated.
+/// The program in one of its versions. The first has no index, and the third has the prices negated. The fourth forgets to
+/// raise the version for that.
 fn program(version: u32) -> EntitiesBuilder {
     let kind = Kind::new("order").on(async |mut order: Entity<Order>, what: Do| match what {
         Do::Set(new) => *order = new,
@@ -60,7 +61,8 @@ fn program(version: u32) -> EntitiesBuilder {
     Entities::builder().kind(match version {
         1 => kind,
         2 => tagged(kind).index(PRICE, |order| [order.price]),
-        _ => tagged(kind).index(PRICE.version(2), |order| [-order.price]),
+        3 => tagged(kind).index(PRICE.version(2), |order| [-order.price]),
+        _ => tagged(kind).index(PRICE, |order| [-order.price]),
     })
 }
 
@@ -509,7 +511,8 @@ fn x5_an_entity_without_valid_terms_is_skipped_and_reported() {
         world.tell("a", set("x", 1)).await;
         world.tell("b", set(&long, 2)).await;
         world.replace_all(2).await;
-        assert_eq!(keys(world.client.find(TAGS)).await, "a");
+        let partial = world.client.find(TAGS).wait(TIMEOUT).await;
+        fails(partial, ErrorKind::Unavailable, "--skipped");
         world.tell("b", set(&long, 0)).await;
         assert_eq!(keys(world.client.find(PRICE)).await, "b a");
         fails(
@@ -549,5 +552,43 @@ fn x6_an_index_returns_to_its_older_version_after_a_rollback() {
         world.replace(3, 2).await;
         until(async || world.client.indexes().await.unwrap()[0].version == Some(1)).await;
         assert_eq!(keys(world.client.find(PRICE)).await, "a b c d e f");
+    });
+}
+
+#[test]
+fn x7_a_function_that_changes_without_a_new_version_fails_the_queries() {
+    simulate(async {
+        let mut world = World::with(|| program(2)).await;
+        let all = ["a", "b", "c", "d", "e", "f"];
+        for (key, price) in all.into_iter().zip(1..) {
+            world.tell(key, set("x", price)).await;
+        }
+        for _ in 0..4 {
+            assert_eq!(keys(world.client.find(PRICE)).await, "a b c d e f");
+            sleep(6_000).await;
+        }
+        world.replace_all(4).await;
+        until(async || world.client.find(PRICE).await.is_err()).await;
+        // A change does not hide it, because other entities may still have their old terms.
+        for (key, price) in all.into_iter().zip(11..) {
+            world.tell(key, set("x", price)).await;
+        }
+        fails(
+            world.client.find(PRICE).await,
+            ErrorKind::Unavailable,
+            "--skipped",
+        );
+        let skipped = world.client.skipped_entities("order", "price", None);
+        assert!(
+            skipped.await.unwrap()[0]
+                .reason
+                .contains("raise that version")
+        );
+        assert_eq!(keys(world.client.find(TAGS)).await, "a b c d e f");
+        world.replace_all(3).await;
+        assert_eq!(
+            keys(world.client.find(PRICE.version(2))).await,
+            "f e d c b a"
+        );
     });
 }

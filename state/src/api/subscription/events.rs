@@ -23,7 +23,7 @@ use super::syntax::{block, event};
 use crate::api::client::EntityClient;
 use crate::api::collections::{Log, Readable};
 use crate::api::entities::Entities;
-use crate::engine::grant::Grant;
+use crate::engine::grant::{Grant, Renewal};
 use crate::engine::window::{Cursor, Window};
 use crate::format::head::Collection;
 use crate::format::record::PROXY_KIND;
@@ -51,7 +51,7 @@ impl<T> Log<T> {
     /// Responds with this log of the entity as server-sent events, from its oldest entry or from the request's `Last-Event-ID`.
     ///
     /// The node that has the client's connection serves them, so the stream stays open when the owner changes. It ends within a
-    /// minute, or when the entity is deleted or expires. The client then reconnects, and the handler authorises it again.
+    /// minute, or when the entity is created, is deleted or expires. The client then reconnects, and the handler authorises it again.
     ///
     /// ```
     /// use funk_state::{Follow, Log, Snapshot};
@@ -278,7 +278,7 @@ impl Subscriber {
             let log = window.end().map(|end| end.log);
             // The program's index means nothing in another log.
             let has_lost_floor = self.not_before.is_some() && self.grant.has_lost_log(log);
-            if has_lost_floor || !self.grant.renew(log, window.life.as_ref()) {
+            if has_lost_floor || self.grant.renew(log, window.life.as_ref()) != Renewal::Holds {
                 return Err(Error::new(
                     ErrorKind::Cancelled,
                     "the client has to be authorised again",

@@ -19,19 +19,29 @@ use futures_util::stream::{BoxStream, Stream, StreamExt, empty, unfold};
 
 use crate::api::client::EntityClient;
 use crate::api::collections::{Codec, Log};
-use crate::engine::grant::Binding;
+use crate::engine::grant::{Binding, Renewal};
 use crate::engine::window::Cursor;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::{Entry, Position, Start};
 use feed::{Feed, LogName, Served};
 use recheck::{Authorisation, Recheck};
 
-type Rows = BoxStream<'static, Result<(Position, Bytes), Error>>;
+type Rows = BoxStream<'static, Result<Read, Error>>;
+
+/// What a reader meets next.
+pub(crate) enum Read {
+    Entry(Position, Bytes),
+    /// Entries are missing.
+    Gap,
+    /// The key was empty, and now has an entity (rule E24).
+    Created,
+}
 
 /// The durable entries of a log, each once and in order. Made by [`EntityClient::subscribe`].
 ///
 /// It waits through moves, crashes and outages. It continues after two errors: [`Trimmed`](ErrorKind::Trimmed), with the oldest entry
-/// that the log still has, and one for an entry that cannot be decoded. After any other it ends, as it does when its own node stops.
+/// that the log still has, and one for an entry that cannot be decoded. After any other it ends: with
+/// [`Cancelled`](ErrorKind::Cancelled) when its entity is deleted or expires. It also ends when its own node stops.
 #[must_use]
 pub struct Subscription<T> {
     rows: Rows,
@@ -66,31 +76,42 @@ impl<T> Stream for Subscription<T> {
     type Item = Result<Entry<T>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(authorisation) = &mut self.authorisation
-            && !ready!(authorisation.poll_holds(context))
-        {
-            (self.rows, self.authorisation) = (empty().boxed(), None);
-            let message = "the reader has to be authorised again: a tail ends within a minute, unless its `recheck` returns true";
-            return Poll::Ready(Some(Err(Error::new(ErrorKind::Cancelled, message))));
+        loop {
+            if let Some(authorisation) = &mut self.authorisation
+                && !ready!(authorisation.poll_holds(context))
+            {
+                (self.rows, self.authorisation) = (empty().boxed(), None);
+                let message = "the reader has to be authorised again: a tail ends within a minute, and when its entity is created, unless its `recheck` returns true";
+                return Poll::Ready(Some(Err(Error::new(ErrorKind::Cancelled, message))));
+            }
+            return Poll::Ready(match ready!(self.rows.poll_next_unpin(context)) {
+                Some(Ok(Read::Entry(position, row))) => {
+                    let value = self.codec.decode(&row);
+                    Some(value.map(|value| Entry { position, value }))
+                }
+                Some(Ok(Read::Gap)) => {
+                    let message = "the log no longer has this position; its oldest entry follows";
+                    Some(Err(Error::new(ErrorKind::Trimmed, message)))
+                }
+                Some(Ok(Read::Created)) => {
+                    if let Some(authorisation) = &mut self.authorisation {
+                        authorisation.expire();
+                    }
+                    continue;
+                }
+                Some(Err(error)) => Some(Err(error)),
+                None => {
+                    self.authorisation = None;
+                    None
+                }
+            });
         }
-        let codec = self.codec;
-        let decode = |(position, row)| {
-            Ok(Entry {
-                position,
-                value: codec.decode(&row)?,
-            })
-        };
-        let row = ready!(self.rows.poll_next_unpin(context));
-        if row.is_none() {
-            self.authorisation = None;
-        }
-        Poll::Ready(row.map(|row| row.and_then(decode)))
     }
 }
 
 impl EntityClient {
-    /// Follows a log of an entity. Neither needs to exist yet. A deletion is a gap, after which the next entity with this key follows: see
-    /// [`tail`](Self::tail).
+    /// Follows a log of an entity. Neither needs to exist yet. It never passes to the next entity with this key: subscribe again for that.
+    /// To read on behalf of a user, see [`tail`](Self::tail).
     ///
     /// The subscriptions of this client and its clones share what they fetch. One that is not polled costs only its position. A
     /// [`Client`](funk::Client) can follow only the logs that their kind [publishes](crate::Kind::publish).
@@ -116,16 +137,16 @@ impl EntityClient {
         log: &Log<T>,
         start: Start,
     ) -> Subscription<T> {
-        self.follow_log(kind, key.into(), log, start, Binding::Any)
+        self.follow_log(kind, key.into(), log, start, Binding::Own(None))
     }
 
-    /// Like [`subscribe`](Self::subscribe), but it stays with the entity that has the key when it is first polled, or else with the next one.
-    /// Use it on behalf of a user who was authorised for that entity.
+    /// Like [`subscribe`](Self::subscribe), for a user who was authorised for the entity that has the key when it is first polled.
     ///
     /// It ends with [`Cancelled`](ErrorKind::Cancelled) when the entity is deleted or expires, or if that cannot be ruled out, as when
     /// the owner changes before the log exists. A [`Client`](funk::Client) is not told of deletions, so it stays with the first log that it finds.
     ///
     /// The user may lose access. So it ends in the same way within a minute, unless you give it a [`recheck`](Subscription::recheck).
+    /// If the key is empty, that also happens as soon as it gets an entity.
     pub fn tail<T>(
         &self,
         kind: &str,
@@ -194,32 +215,30 @@ impl LogReader {
         drop(self.feed.0.next(self.read, at_once).await);
     }
 
-    /// Waits for the next entry. `None` is a gap. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Position, Bytes)>, Error> {
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Read, Error> {
+        let mut renewal = Renewal::Holds;
         let next = self.feed.0.next(self.read, |window| {
             let log = window.end().map(|end| end.log);
-            if !self.binding.renew(log, window.life.as_ref()) {
+            renewal = self.binding.renew(log, window.life.as_ref());
+            if renewal != Renewal::Holds {
                 let message = "the log's entity was deleted, or may have been";
                 return Err(Error::new(ErrorKind::Cancelled, message));
             }
             Ok(window.next(&mut self.cursor, 0))
         });
-        next.await
+        match (next.await, renewal) {
+            (_, Renewal::Created) => Ok(Read::Created),
+            (row, _) => Ok(row?.map_or(Read::Gap, |(position, row)| Read::Entry(position, row))),
+        }
     }
 
     fn into_rows(self) -> Rows {
         let rows = unfold(Some(self), |reader| async move {
             let mut reader = reader?;
-            let trimmed = || {
-                Error::new(
-                    ErrorKind::Trimmed,
-                    "the log no longer has this position; its oldest entry follows",
-                )
-            };
-            Some(match reader.next().await {
-                Ok(row) => (row.ok_or_else(trimmed), Some(reader)),
-                Err(error) => (Err(error), None),
-            })
+            let read = reader.next().await;
+            let reader = read.is_ok().then_some(reader);
+            Some((read, reader))
         });
         rows.fuse().boxed()
     }

@@ -47,6 +47,11 @@ impl Authorisation {
         }
     }
 
+    /// Makes the reader's next entry wait for a recheck.
+    pub(super) fn expire(&mut self) {
+        self.expires = self.environment.now();
+    }
+
     /// Whether the reader may get an entry now. The task is woken when that may have changed.
     pub(super) fn poll_holds(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         loop {

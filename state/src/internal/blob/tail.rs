@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Begun, KindName};
 use crate::api::client::EntityClient;
-use crate::api::subscription::LogReader;
 use crate::api::subscription::feed::LogName;
+use crate::api::subscription::{LogReader, Read};
 use crate::engine::grant::{Binding, Grant};
 use crate::format::record::State;
 use crate::types::error::{Error, ErrorKind};
@@ -38,6 +38,8 @@ pub struct LogPage {
     pub has_gap: bool,
     /// Whether the entity was deleted, or may have been.
     pub has_ended: bool,
+    /// Whether the key was empty, and this page is the first of an entity. The reader has to be authorised for that.
+    pub is_created: bool,
 }
 
 impl fmt::Display for LogCursor {
@@ -47,12 +49,6 @@ impl fmt::Display for LogCursor {
 }
 
 impl LogCursor {
-    /// Passes over gaps and deletions, as programs of 0.1.2 expect.
-    pub const UNBOUND: Self = Self {
-        after: None,
-        binding: Binding::Any,
-    };
-
     /// Stays with the entity that had the key at this point, or else at the first read.
     pub fn since(begun: Option<Begun>) -> Self {
         Self {
@@ -111,20 +107,21 @@ impl LogCursor {
                 .timeout(DEFAULT_DEADLINE, reader.first_report())
                 .await;
         }
+        let (mut page, mut bytes) = (LogPage::default(), 0);
+        // A creation alone does not end the wait, because an empty page means a timeout.
         let first = async {
             loop {
-                match (reader.next().await, reader.binding) {
-                    (Ok(None), Binding::Any) => {}
-                    (next, _) => return next,
+                match reader.next().await {
+                    Ok(Read::Created) => page.is_created = true,
+                    next => return next,
                 }
             }
         };
         let mut next = environment.timeout(timeout, first).await;
-        let (mut page, mut bytes) = (LogPage::default(), 0);
         loop {
             let is_last = next.is_none();
             match next {
-                Some(Ok(Some((position, row)))) => {
+                Some(Ok(Read::Entry(position, row))) => {
                     bytes += row.len();
                     page.entries.push(Entry {
                         position,
@@ -133,7 +130,8 @@ impl LogCursor {
                 }
                 // The next page begins with it.
                 Some(_) if !page.entries.is_empty() => return Ok(page),
-                Some(Ok(None)) => page.has_gap = true,
+                Some(Ok(Read::Gap)) => page.has_gap = true,
+                Some(Ok(Read::Created)) => page.is_created = true,
                 Some(Err(error)) if error.kind() == ErrorKind::Cancelled => page.has_ended = true,
                 Some(Err(error)) => return Err(error),
                 None => {}

@@ -1,4 +1,4 @@
-//! Listings and indexes: rules X2 to X6 of `docs/internals/indexes.md`.
+//! Listings and indexes: rules X2 to X7 of `docs/internals/indexes.md`.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -6,16 +6,18 @@
 //! | [`query`] | answers queries, and reports the state of each index |
 //! | [`build`] | the tasks of the catalog's owner, which drive passes and find marks |
 //! | [`visit`] | what they ask of an entity's owner |
+//! | [`audit`] | notices a function that has changed without a new version |
 //! | [`rollback`] | returns an index to an older version |
 //! | [`problems`] | the condition of indexes that fail |
 
+mod audit;
 mod build;
 mod problems;
 mod query;
 mod rollback;
 mod visit;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -55,6 +57,9 @@ pub(crate) struct Indexes {
     shell: Arc<Shell>,
     has_passes: Notify,
     has_marks: Notify,
+    has_audits: Notify,
+    /// The indexes that have answered on this node since their last audit.
+    queried: Mutex<BTreeSet<IndexId>>,
     /// Permits for the requests of queries to the store.
     reads: Semaphore,
     visits: Semaphore,
@@ -83,6 +88,8 @@ impl Indexes {
             shell: shell.clone(),
             has_passes: Notify::new(),
             has_marks: Notify::new(),
+            has_audits: Notify::new(),
+            queried: Mutex::default(),
             reads: Semaphore::new(MAX_RUNNING_READS),
             visits: Semaphore::new(MAX_RUNNING_VISITS),
             posts: Semaphore::new(settings.timer_concurrency.clamp(1, Semaphore::MAX_PERMITS)),
@@ -196,7 +203,7 @@ impl Indexes {
             }
         }
         let (declare, build) = (self.declarations.declare_wanted(), self.drive_passes());
-        futures_util::future::join4(declare, build, self.resolve_marks(), self.survey_problems())
-            .await;
+        let (resolve, survey) = (self.resolve_marks(), self.survey_problems());
+        futures_util::future::join5(declare, build, resolve, survey, self.audit_indexes()).await;
     }
 }

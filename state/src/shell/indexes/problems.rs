@@ -60,7 +60,7 @@ impl Indexes {
             }
             if self.describe_skipped(&id).await?.is_some() {
                 return Ok(Some(format!(
-                    "{id} leaves out entities, and `funk state indexes --skipped` lists them"
+                    "{id} leaves out entities, so its queries fail; `funk state indexes --skipped` lists them"
                 )));
             }
         }

@@ -40,13 +40,16 @@ impl Indexes {
         self.kinds.by_name(&find.id.kind)?;
         let claimed = self.records.await_claim(owned).await?;
         self.records.barrier().await?;
-        let answer = self.read_page(find).await?;
+        let answer = self.read_page(find, None).await?;
         // A restore has begun meanwhile, if the shard was reset (rule O6).
         claimed
             .step(|shard, hold| shard.check_generation(hold))
             .map_err(|_| self.custody.unavailable())?;
         let count = match answer {
-            Answer::Page { .. } => Count::Query,
+            Answer::Page { .. } => {
+                self.want_audit(&find.id);
+                Count::Query
+            }
             Answer::Incomplete(_) => Count::IncompleteQuery,
         };
         self.node.counters().count(count);
@@ -54,7 +57,7 @@ impl Indexes {
     }
 
     /// Sends a query's request to the store when it is its turn. The wait does not count against the store's health.
-    async fn read_in_turn<'a, T>(
+    pub(super) async fn read_in_turn<'a, T>(
         &'a self,
         results: usize,
         request: impl FnOnce() -> Pending<'a, Vec<T>>,
@@ -73,7 +76,8 @@ impl Indexes {
         read.map_err(|_| self.custody.unavailable())
     }
 
-    async fn read_page(&self, find: &Find) -> Result<Answer, Error> {
+    /// `orphan` is the row of a skipped entity that no record has confirmed.
+    async fn read_page(&self, find: &Find, orphan: Option<Bytes>) -> Result<Answer, Error> {
         let (all, limit) = (find.id.terms(), find.limit.clamp(1, MAX_PAGE_KEYS));
         let range = all.start.max(find.range.start.clone())..all.end.min(find.range.end.clone());
         let page = Scan {
@@ -86,6 +90,9 @@ impl Indexes {
             one_row(SHARD, CATALOG_KEY.0),
             Scan::new(SHARD, find.id.marks(), 1),
         ];
+        let skipped = find.id.all_skipped().map(|all| Scan::new(SHARD, all, 1));
+        let has_skipped_scan = skipped.is_some();
+        scans.extend(skipped);
         scans.extend((!page.range.is_empty()).then_some(page));
         // Rule O1: a database that was replaced would seem to have no entities.
         scans.extend(
@@ -110,6 +117,18 @@ impl Indexes {
         let incomplete = incomplete.or_else(|| scanned[1].rows.first().map(|_| stale(&find.id)));
         if let Some(reason) = incomplete.filter(|_| !mutated(Mutant::IncompleteIndexAnswers)) {
             return Ok(Answer::Incomplete(reason));
+        }
+        let skipped = has_skipped_scan.then(|| scanned.remove(2).rows.pop());
+        let skipped = skipped.flatten().map(|(row, _)| row);
+        if skipped.is_some() && skipped != orphan && !mutated(Mutant::PartialIndexAnswers) {
+            // The page is read again, because the entity may have got its terms meanwhile.
+            if orphan.is_none() && self.skipped_entities(&find.id, b"", 1).await?.is_empty() {
+                return Box::pin(self.read_page(find, skipped)).await;
+            }
+            return Ok(Answer::Incomplete(format!(
+                "{} is incomplete: it leaves out entities; `funk state indexes --skipped` lists them, and says why",
+                find.id
+            )));
         }
         let rows = scanned.get(2).map_or(&[][..], |page| &page.rows);
         self.complete_page(find, &rows[..rows.len().min(limit)], rows.len() > limit)

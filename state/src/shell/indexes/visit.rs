@@ -176,6 +176,40 @@ impl Indexes {
         Ok(derived.map_or_else(Refreshed::Marked, |()| Refreshed::Done))
     }
 
+    /// Has the program derive an entity's terms again. They are written only if they differ.
+    pub(super) async fn derive_again(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+    ) -> Result<(), Error> {
+        self.custody.check_not_suspended()?;
+        let content = self.records.snapshot(owned, entity).await?;
+        let derived = self.kinds.derive(entity, &content, true)?;
+        let stored = &content.head().indexes;
+        if derived
+            .iter()
+            .any(|(name, own)| stored.get(*name) != Some(own))
+        {
+            let held = self.lock_with_room(owned, entity).await?;
+            self.refresh(Transaction::under(owned, held), true).await?;
+        }
+        match content.state {
+            Some(_) => self.ask_for_terms(owned, entity).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Posts an entity to the proxy's program, if there is one.
+    async fn ask_for_terms(&self, owned: OwnedShard, entity: &RecordKey) -> Result<(), Error> {
+        let Some(ask) = &self.kinds.ask_for_terms else {
+            return Ok(());
+        };
+        let _permit = self.posts.acquire().await;
+        let _paced = self.kinds.pace(Background::Timer).await;
+        let asked = ask(self.shell.clone(), owned, entity.clone()).await;
+        asked.map_err(|reason| Error::new(ErrorKind::Unavailable, format!("{entity}: {reason}")))
+    }
+
     /// Succeeds if the entity's mark is gone afterwards.
     pub(super) async fn derive_marked(
         &self,
@@ -209,15 +243,8 @@ impl Indexes {
             let own = content.head().indexes.get(&id.name);
             own.is_some_and(|own| own.version == STALE)
         };
-        if let Some(ask) = &self.kinds.ask_for_terms
-            && is_marked(self.records.snapshot(owned, &entity).await?)
-        {
-            let _permit = self.posts.acquire().await;
-            let _paced = self.kinds.pace(Background::Timer).await;
-            let asked = ask(self.shell.clone(), owned, entity.clone()).await;
-            asked.map_err(|reason| {
-                Error::new(ErrorKind::Unavailable, format!("{entity}: {reason}"))
-            })?;
+        if self.kinds.is_proxy && is_marked(self.records.snapshot(owned, &entity).await?) {
+            self.ask_for_terms(owned, &entity).await?;
         }
         if is_marked(self.records.snapshot(owned, &entity).await?) {
             self.revert_if_unused(id, version.unwrap_or(0)).await;

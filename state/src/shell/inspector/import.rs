@@ -12,6 +12,7 @@ use crate::engine::rows::Outgoing;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::index::{EXPLICIT, IndexId};
 use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
+use crate::format::rejected;
 use crate::format::steps::{SHARED_MAP, job_of, kept_job_of, kept_map_of};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -236,6 +237,9 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             new.kept
                 .retain(|job, _| new.maps.contains_key(&kept_map_of(job)));
             new.left.retain(|_, _| new.maps.contains_key(SHARED_MAP));
+            new.unhandled = old
+                .unhandled
+                .filter(|_| new.maps.contains_key(rejected::MAP));
             for (name, log) in named.logs {
                 let kept = old
                     .logs
@@ -270,6 +274,7 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
                 writer.clear(|head| {
                     head.kept.retain(|job, _| kept_job_of(&name) != Some(job));
                     head.left.retain(|_, _| name != SHARED_MAP);
+                    head.unhandled.take_if(|_| name == rejected::MAP);
                     head.maps.remove(&name)
                 });
             }
@@ -277,6 +282,9 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             for (item, value) in rows {
                 if keeps_jobs {
                     writer.derive_note(&name, &item, &value);
+                }
+                if name == rejected::MAP {
+                    writer.note_rejection(&item, &value);
                 }
                 writer.put(&name, &item, Some(Ok(value)));
             }

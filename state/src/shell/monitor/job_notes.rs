@@ -1,4 +1,4 @@
-//! Raises the conditions of jobs that have ended and need someone's attention (rules W14, W15 and E41).
+//! Raises the conditions of ended jobs and of rejected messages that need someone's attention (rules W14, W15, E29 and E41).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const MAX_COUNT: usize = 1_000;
 
 /// Each list with its condition, and the text that precedes its count.
-const CONDITIONS: [(List, &str, &str); 2] = [
+const CONDITIONS: [(List, &str, &str); 3] = [
     (
         List::Kept,
         "jobs-failed",
@@ -26,6 +26,11 @@ const CONDITIONS: [(List, &str, &str); 2] = [
         List::Reported,
         "signals-unread",
         "jobs have ended without reading signals that they had accepted; `funk state jobs --state unread` lists them",
+    ),
+    (
+        List::Rejected,
+        "messages-rejected",
+        "entities have rejected messages whose senders have no `on_rejected`; `funk state messages --rejected` lists them",
     ),
 ];
 

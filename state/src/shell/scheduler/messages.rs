@@ -26,7 +26,6 @@ use crate::shell::shards::owned;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Context, Error};
-use crate::types::limits::MAX_REJECTED_MESSAGES;
 use crate::types::position::Position;
 
 /// So many moves into an inbox cost about as much as one message.
@@ -239,9 +238,7 @@ impl Scheduler {
             error.map_message(|text| format!("its rejection cannot be stored: {text}"))
         })?;
         self.node.counters().count(Count::MessageRejected);
-        if kept == MAX_REJECTED_MESSAGES {
-            tracing::warn!(node = %self.node.name(), %entity, kept, reason, "an entity has too many rejected messages; each further one deletes the oldest");
-        } else if kept.is_power_of_two() {
+        if kept.is_power_of_two() {
             tracing::info!(node = %self.node.name(), %entity, kept, reason, "a message was rejected; see `funk state messages --rejected`");
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::access::Writer;
 use super::draft::Draft;
 use crate::format::head::StoredMessage;
 use crate::format::record::{BYTES_VERSION, State};
@@ -16,6 +17,25 @@ use crate::types::limits::MAX_REJECTED_MESSAGES;
 use crate::types::retry::shortened;
 use crate::wire::encode;
 
+/// So many of the largest rows fit one read.
+const ROWS_PER_READ: usize = 8;
+
+impl Writer<'_> {
+    /// Notes in the entity's record if this row of [`MAP`] is of a rejection that no sender has handled.
+    pub(crate) fn note_rejection(&mut self, item: &[u8], row: &State) {
+        let gateway = &self.records.gateway;
+        if let Some((id, rejection)) = Rejection::of_row(item, row)
+            && !rejection.is_handled()
+            && gateway.is_upgraded()
+            && gateway.keeps_jobs()
+            && !mutated(Mutant::RejectionUnreported)
+        {
+            self.content
+                .edit_head(|head| head.unhandled = head.unhandled.max(Some(id)));
+        }
+    }
+}
+
 fn bytes(data: impl Into<Bytes>) -> State {
     State {
         version: BYTES_VERSION,
@@ -25,6 +45,8 @@ fn bytes(data: impl Into<Bytes>) -> State {
 
 impl Draft {
     /// Keeps a message, and tells its sender if that has asked. Returns how many there were before.
+    ///
+    /// If there is no room, it fails unless the sender is told.
     pub(crate) async fn keep_rejected(
         &mut self,
         records: &Records,
@@ -34,11 +56,17 @@ impl Draft {
     ) -> Result<usize, Error> {
         let map = self.content.head().maps.get(MAP);
         let kept = map.map_or(0, |map| map.len() as usize / 2);
-        let newest = self.first_rejected(records, Items::all().reverse()).await?;
-        if kept >= MAX_REJECTED_MESSAGES
-            && let Some(oldest) = self.first_rejected(records, Items::all()).await?
-        {
-            self.delete_rejected(records, oldest);
+        let newest = self
+            .reader(records)
+            .items(MAP, &Items::all().reverse(), 1)
+            .await?;
+        let newest = newest.first().and_then(|(item, _)| id_of(item));
+        let is_kept = kept < MAX_REJECTED_MESSAGES || self.make_room(records).await?;
+        if !is_kept && message.sender().is_none() {
+            let text = format!(
+                "the entity has {kept} rejected messages that no sender has handled; resend or discard those that `funk state messages --rejected` lists"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
         }
         let rejected_ms = records.node.now_ms();
         // From the clock, so that an operator's repeated command does not meet a later message.
@@ -53,8 +81,9 @@ impl Draft {
         };
         let json = serde_json::to_vec(&rejection).expect("plain data always encodes");
         let mut writer = self.writer(records);
-        if !mutated(Mutant::RejectedMessageLost) {
+        if is_kept && !mutated(Mutant::RejectedMessageLost) {
             for (item, value) in rows(id).iter().zip([message.body.clone(), bytes(json)]) {
+                writer.note_rejection(item.as_bytes(), &value);
                 writer.put(MAP, item.as_bytes(), Some(Ok(value)));
             }
         }
@@ -88,6 +117,14 @@ impl Draft {
             return Ok(false);
         }
         self.delete_rejected(records, id);
+        if self.content.head().unhandled == Some(id) {
+            let earlier =
+                self.find_rejected(records, Items::all().reverse(), |own| !own.is_handled());
+            let earlier = earlier.await?;
+            self.writer(records)
+                .content
+                .edit_head(|head| head.unhandled = earlier);
+        }
         if resends {
             let corrupt = || Error::new(ErrorKind::Unreadable, "the rejected message is corrupt");
             let [(_, body), (_, rejection)] = &found[..] else {
@@ -106,9 +143,39 @@ impl Draft {
         Ok(true)
     }
 
-    async fn first_rejected(&self, records: &Records, order: Items) -> Result<Option<u64>, Error> {
-        let found = self.reader(records).items(MAP, &order, 1).await?;
-        Ok(found.first().and_then(|(item, _)| id_of(item)))
+    /// Deletes the oldest message that its sender has got back. Returns whether there was one.
+    async fn make_room(&mut self, records: &Records) -> Result<bool, Error> {
+        let may_go =
+            |own: &Rejection| own.is_handled() || mutated(Mutant::UnhandledRejectionErased);
+        let oldest = self.find_rejected(records, Items::all(), may_go).await?;
+        if let Some(id) = oldest {
+            self.delete_rejected(records, id);
+        }
+        Ok(oldest.is_some())
+    }
+
+    /// The id of the first rejection in this order that `matches`.
+    async fn find_rejected(
+        &self,
+        records: &Records,
+        mut rest: Items,
+        matches: fn(&Rejection) -> bool,
+    ) -> Result<Option<u64>, Error> {
+        loop {
+            let page = self
+                .reader(records)
+                .items(MAP, &rest, ROWS_PER_READ)
+                .await?;
+            let found = page
+                .iter()
+                .filter_map(|(item, row)| Rejection::of_row(item, &State::of_row(row).ok()?))
+                .find(|(_, rejection)| matches(rejection));
+            rest = match page.last().filter(|_| found.is_none()) {
+                Some((last, _)) if rest.is_reverse => rest.before(last),
+                Some((last, _)) => rest.after(last),
+                None => return Ok(found.map(|(id, _)| id)),
+            };
+        }
     }
 
     fn delete_rejected(&mut self, records: &Records, id: u64) {

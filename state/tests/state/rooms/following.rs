@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::Path;
 use funk_http::{Body, ShardLayer, Sharded, key};
 use funk_state::backup::IfNotEmpty;
-use funk_state::{ErrorKind, Follow, Start};
+use funk_state::{ErrorKind, Follow, Start, Subscription};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use http_body_util::BodyExt;
@@ -35,6 +35,17 @@ fn serve(world: &World) -> Sharded {
     };
     let services: Vec<_> = world.nodes.values().map(serve).collect();
     services[usize::from(world.owner("a") % 3)].clone()
+}
+
+/// `None` if the subscription is quiet.
+async fn next_post(posts: &mut Subscription<u64>) -> Option<Result<u64, ErrorKind>> {
+    let post = tokio::time::timeout(Duration::from_secs(3), posts.next()).await;
+    Some(
+        post.ok()?
+            .unwrap()
+            .map(|post| post.value)
+            .map_err(|error| error.kind()),
+    )
 }
 
 /// A client that keeps its last id, as a browser does.
@@ -113,6 +124,47 @@ fn e24_a_stream_ends_with_its_entity() {
             };
             world.change("a", end).await;
             assert_eq!(browser.read().await, "end", "{has_log} {ending}");
+        }
+    });
+}
+
+#[test]
+fn e24_a_reader_of_an_empty_key_is_authorised_again_for_its_entity() {
+    on_both_stores(async |world| {
+        let mut browser = Browser::open(&serve(&world), "/a/live").await;
+        let tail = || world.client.tail("room", "a", &POSTS, Start::First);
+        let mut readers = [
+            tail(),
+            tail().recheck(|| std::future::ready(false)),
+            tail().recheck(|| std::future::ready(true)),
+            world.client.subscribe("room", "a", &POSTS, Start::First),
+        ];
+        for reader in &mut readers {
+            assert_eq!(next_post(reader).await, None);
+        }
+        world.post("a", 0..2).await;
+        assert_eq!(browser.read().await, "end");
+        browser.reconnect().await;
+        assert_eq!(browser.read().await, "0 1");
+        let ended = Err(ErrorKind::Cancelled);
+        for (reader, expected) in readers.iter_mut().zip([ended, ended, Ok(0), Ok(0)]) {
+            assert_eq!(next_post(reader).await, Some(expected));
+        }
+    });
+}
+
+#[test]
+fn e24_a_subscription_ends_with_its_entity() {
+    on_both_stores(async |world| {
+        for has_log in [false, true] {
+            world.change("a", async |mut room| room.delete()).await;
+            world.change("a", async |mut room| room.value = 1).await;
+            world.post("a", 0..has_log.into()).await;
+            let mut posts = world.client.subscribe("room", "a", &POSTS, Start::First);
+            assert_eq!(next_post(&mut posts).await, has_log.then_some(Ok(0)));
+            world.change("a", async |mut room| room.delete()).await;
+            world.post("a", 5..6).await;
+            assert_eq!(next_post(&mut posts).await, Some(Err(ErrorKind::Cancelled)));
         }
     });
 }

@@ -101,13 +101,55 @@ fn e29_a_rejected_message_is_kept_reported_and_resent_once_through_failed_commit
 }
 
 #[test]
-fn e29_only_the_newest_rejections_are_kept() {
+fn e29_only_rejections_that_their_senders_got_back_make_room() {
+    simulate(async {
+        let mut world = World::with(|| Entities::builder().kind(stock())).await;
+        world.reserve(1).await;
+        world.await_posts("figs", 1).await;
+        world.restart_with(with_notices).await;
+        world.reserve(MAX_REJECTED_MESSAGES as u64).await;
+        world.await_posts("figs", 2).await;
+        let kept = world.rejected().await;
+        assert_eq!(kept.len(), MAX_REJECTED_MESSAGES);
+        let oldest = [&kept[0], &kept[1]]
+            .map(|own| (own.message.state.as_ref().unwrap().get(), own.is_handled));
+        assert_eq!(oldest, [("1", false), ("2", true)]);
+    });
+}
+
+#[test]
+fn e29_unhandled_rejections_block_the_inbox_at_their_limit() {
     simulate(async {
         let world = World::with(|| Entities::builder().kind(stock())).await;
         world.reserve(MAX_REJECTED_MESSAGES as u64 + 1).await;
-        world.await_posts("figs", 1).await;
+        until(async || world.warning("messages-failing").is_some()).await;
         let kept = world.rejected().await;
         assert_eq!(kept.len(), MAX_REJECTED_MESSAGES);
-        assert_eq!(kept[0].message.state.as_ref().unwrap().get(), "2");
+        assert_eq!(kept[0].message.state.as_ref().unwrap().get(), "1");
+        let discarded = world.client.discard_rejected("room", "figs", kept[0].id);
+        assert_eq!(discarded.await, Ok(true));
+        assert_eq!(world.await_posts("figs", 1).await, [0]);
+        let last = world.rejected().await.pop().unwrap();
+        assert_eq!(last.message.state.unwrap().get(), "1001");
+    });
+}
+
+#[test]
+fn e29_an_unhandled_rejection_raises_a_condition_until_it_is_gone() {
+    simulate(async {
+        let mut world = World::with(|| Entities::builder().kind(stock())).await;
+        world.reserve(2).await;
+        world.await_posts("figs", 1).await;
+        world.restart_with(with_notices).await;
+        world.reserve(1).await;
+        world.await_posts("a", 1).await;
+        let [first, second, _handled] = world.rejected().await.try_into().unwrap();
+        for (rejected, stays) in [(second, true), (first, false)] {
+            until(async || world.warning("messages-rejected").is_some()).await;
+            let discarded = world.client.discard_rejected("room", "figs", rejected.id);
+            assert_eq!(discarded.await, Ok(true));
+            crate::counter::sleep(11_000).await;
+            assert_eq!(world.warning("messages-rejected").is_some(), stays);
+        }
     });
 }

@@ -113,6 +113,7 @@ fn e18_a_position_that_is_gone_is_reported() {
         assert_eq!(take(&mut posts, 2).await, [2, 3]);
         world.change("a", async |mut room| room.delete()).await;
         world.post("a", 10..20).await;
+        let mut posts = subscribe(Start::After(first));
         assert_eq!(error(&mut posts).await, ErrorKind::Trimmed);
         assert_eq!(take(&mut posts, 1).await, [10]);
         let mut private =

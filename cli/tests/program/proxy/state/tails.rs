@@ -79,10 +79,13 @@ fn e24_no_cursor_passes_to_the_next_entity_of_its_key() {
     ] {
         let (path, new) = (format!("/wait?key={key}&log=l"), json!("new"));
         let url = format!("{secret}{path}");
+        let vacant = wait(&format!("{url}&timeout=0"), &new);
         change(&proxy, key, &[("PUT", "")]);
         let before_log = wait(&format!("{url}&timeout=0"), &new);
         change(&proxy, key, &[APPEND]);
         let page = wait(&url, &before_log["cursor"]);
+        assert_eq!(page["created"], false);
+        assert_eq!(wait(&url, &vacant["cursor"])["created"], true);
         let after = format!("{url}&after={}", page["entries"][0]["id"].as_str().unwrap());
         let transaction = send_to("POST", &format!("{secret}?key={key}"), "", b"").read();
         let of_transaction = json!(transaction.header("funk-cursor"));
@@ -103,6 +106,8 @@ fn e24_no_cursor_passes_to_the_next_entity_of_its_key() {
                 "{url} {cursor}"
             );
         }
+        let bare = send_to("GET", &after, "", b"").read();
+        bare.is(409, "its entity was deleted");
         // Whoever has seen the new entity may follow it.
         handler.state("GET", "/snapshot").is(404, "");
         assert_eq!(

@@ -125,11 +125,13 @@ impl Checks {
     }
 
     async fn follow(self, client: EntityClient, room: usize, next: Arc<AtomicUsize>) {
-        let (mut entries, mut may_skip) =
-            (client.subscribe(KIND, key(room), &LOG, Start::First), true);
+        let subscribe = |start| client.subscribe(KIND, key(room), &LOG, start);
+        let (mut start, mut may_skip) = (Start::First, true);
+        let mut entries = subscribe(start);
         while let Some(entry) = entries.next().await {
-            match entry.map(|entry| entry.value) {
-                Ok((place, stamp)) => {
+            match entry.map(|entry| (entry.position, entry.value)) {
+                Ok((position, (place, stamp))) => {
+                    start = Start::After(position);
                     let expected = next.swap(place + 1, Relaxed);
                     self.expect("E18", place == expected || (may_skip && place > expected), || format!("a subscriber of room {room} gets entry {place} in place of {expected}"));
                     self.observe(room, |room| room.entries.insert((place, stamp)));
@@ -140,6 +142,10 @@ impl Checks {
                     may_skip = false;
                 }
                 Err(error) if error.kind() == ErrorKind::Trimmed => may_skip = true,
+                // The room has expired, or was restored (rule E24).
+                Err(error) if error.to_string().contains("was deleted") => {
+                    entries = subscribe(start)
+                }
                 Err(error) => self.expect(
                     "E18",
                     error.to_string().contains("this node is stopping"),
