@@ -436,6 +436,8 @@ declare_mutants! {
     GatewayReadyBesideStall = "gateway-ready-beside-stall",
     /// A non-member accepts the nodes of other clusters while its own has a leader (rule M25).
     GatewayMixesClusters = "gateway-mixes-clusters",
+    /// A typed message or reply is accepted whatever form its sender has given (rule J7).
+    IgnoresForm = "ignores-form",
 }
 
 /// Whether the engines assert their invariants: in builds with debug assertions.

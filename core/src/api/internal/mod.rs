@@ -21,7 +21,10 @@ pub mod text;
 mod traced;
 
 use crate::api::typed::AskError;
-pub use crate::api::typed::encoding::{Unsendable, encode_checked};
+pub use crate::api::typed::encoding::{
+    Form, Unreadable, Unsendable, decode_checked, encode_checked,
+};
+pub use crate::api::typed::name::find_by_message_name;
 pub use crate::node::extension;
 pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};

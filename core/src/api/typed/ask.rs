@@ -8,13 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk_history::trace;
 
-use super::Message;
-use super::encoding::encode_checked;
+use super::encoding::{Form, decode_checked, encode_checked};
+use super::{FORM_METADATA, Message};
 use crate::api::client::Client;
 use crate::api::cluster::Cluster;
 use crate::transport::BoxFuture;
 use crate::types::call::{CallError, Request};
-use crate::wire::decode;
 
 /// Most messages fit into this many bytes, and are encoded without growing their buffer.
 const INITIAL_MESSAGE_BYTES: usize = 128;
@@ -90,13 +89,22 @@ impl<M: Message> Ask<M> {
     fn new(sender: Sender, key: Bytes, message: &M) -> Self {
         let name = postcard::to_io(M::name(), Vec::with_capacity(INITIAL_MESSAGE_BYTES));
         let name = name.expect("plain data always encodes");
-        let (body, unsendable) = match encode_checked(message, name) {
-            Ok(body) => (body.into(), None),
-            Err(error) => (Bytes::new(), Some(error.to_string())),
+        let (mut body, unsendable) = match encode_checked(message, name) {
+            Ok(body) => (body, None),
+            Err(error) => (Vec::new(), Some(error.to_string())),
+        };
+        let trailer = Form::of(message).trailer();
+        let request = match &sender {
+            Sender::Cluster(cluster) if cluster.is_upgraded() => {
+                body.extend(trailer);
+                Request::key(key, body)
+            }
+            // An owner of protocol version 8 rejects a trailer, but ignores metadata. A client never learns the cluster's version.
+            _ => Request::key(key, body).metadata(FORM_METADATA, trailer.to_vec()),
         };
         Self {
             sender,
-            request: Request::key(key, body),
+            request,
             unsendable,
             message: PhantomData,
         }
@@ -148,8 +156,10 @@ impl<M: Message> IntoFuture for Ask<M> {
                 }
                 error => AskError::Call(error),
             })?;
-            decode(&answer.body).ok_or_else(|| {
-                AskError::NotUnderstood(format!("the reply to {} cannot be read", M::name()))
+            let (reply, form) = Form::split(&answer.body);
+            decode_checked(reply, form).map_err(|reason| {
+                let name = M::name();
+                AskError::NotUnderstood(format!("the reply to {name} cannot be read: {reason}"))
             })
         })
     }

@@ -42,6 +42,7 @@
 mod ask;
 pub(super) mod encoding;
 mod moves;
+pub(super) mod name;
 mod transfer;
 
 use std::any::{TypeId, type_name};
@@ -59,9 +60,9 @@ use super::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceReq
 use crate::transport::BoxFuture;
 use crate::types::ids::{Epoch, ShardId};
 use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard};
-use crate::wire::decode;
 
-use encoding::encode_checked;
+use encoding::{Form, decode_checked, encode_checked};
+use name::find_by_message_name;
 
 pub use ask::{Ask, AskError};
 pub use moves::Arrival;
@@ -72,6 +73,9 @@ const MAX_CONCURRENT_SHARDS: usize = 32;
 
 /// The size of a reply's first buffer. It is small because the owner remembers replies, and does not count their spare capacity.
 const INITIAL_REPLY_BYTES: usize = 32;
+
+/// The metadata with a message's [`Form`], from a sender that cannot know whether the owner reads a trailer.
+const FORM_METADATA: &str = "funk-form";
 
 /// A message to the owner of a key.
 ///
@@ -89,14 +93,15 @@ const INITIAL_REPLY_BYTES: usize = 32;
 ///
 /// # Changing a message
 ///
-/// The check knows only the sender's program. If a new version inserts, removes or reorders variants or fields, old and new nodes may
-/// read each other's messages as other values, **without an error**. Add variants at the end. After any other change to a message or
-/// its reply, give the message a new [name](Self::name).
+/// A message and its reply carry a hash of the names, positions and types that the value uses. If the receiver's release would read
+/// another variant or field, it refuses the value. So a variant can be added at the end, and a field or variant can be renamed if
+/// `#[serde(rename)]` keeps its name. After any other change, give the message a new [name](Self::name), and handle both during the rollout.
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     /// The type of the owner's response.
     type Reply: Serialize + DeserializeOwned + Send;
 
-    /// Identifies the message type within a service. By default the name of the type, without its module.
+    /// Identifies the message type within a service. By default the name of the type, without its module. The modules of generic
+    /// arguments count only if two handlers differ in nothing else.
     ///
     /// Override it if two types, such as `cart::Add` and `stock::Add`, would have the same name.
     fn name() -> &'static str {
@@ -276,18 +281,19 @@ impl<K: Keeper> Typed<K> {
         }
         let run: HandlerFn<K> = |keeper, state, request| {
             Box::pin(async move {
-                let message: Option<(&str, M)> = decode(&request.body);
-                let (_, message) = message.ok_or_else(|| {
-                    ServiceError::from(format!("the owner cannot decode this {}", M::name()))
-                })?;
+                let (message, has_form) = read_message::<M>(&request)?;
                 let reply = keeper.handle(&state, message, &request).await;
                 let encoded = encode_checked(&reply, Vec::with_capacity(INITIAL_REPLY_BYTES));
-                encoded.map(Bytes::from).map_err(|error| {
+                let mut encoded = encoded.map_err(|error| {
                     ServiceError::from(format!(
                         "the reply to {} cannot be sent: {error}",
                         M::name()
                     ))
-                })
+                })?;
+                if has_form {
+                    encoded.extend(Form::of(&reply).trailer());
+                }
+                Ok(encoded.into())
             })
         };
         let handler = Handler {
@@ -339,7 +345,7 @@ impl<K: Keeper> Service for Typed<K> {
 
     async fn call(&self, request: ServiceRequest) -> HandlerResult {
         let name: &str = postcard::take_from_bytes(&request.body).map_or("", |(name, _)| name);
-        let handler = self.handlers.get(name);
+        let handler = find_by_message_name(&self.handlers, name);
         let handler = handler.ok_or_else(|| {
             ServiceError::from(format!(
                 "the owner has no handler for messages called {name:?}"
@@ -401,6 +407,18 @@ impl<K: Keeper> Service for Typed<K> {
     async fn export(&self, request: ExportRequest) -> Result<Option<Exported>, ServiceError> {
         self.export_shard(request).await
     }
+}
+
+/// Also returns whether the sender has given the message's form, and so expects that of the reply.
+fn read_message<M: Message>(request: &ServiceRequest) -> Result<(M, bool), ServiceError> {
+    let body = postcard::take_from_bytes::<&str>(&request.body).map_or(&[][..], |(_, rest)| rest);
+    let (bytes, form) = match request.metadata().get(FORM_METADATA) {
+        Some(trailer) => (body, Form::split(trailer).1),
+        None => Form::split(body),
+    };
+    let message = decode_checked(bytes, form)
+        .map_err(|reason| format!("the owner cannot decode this {}: {reason}", M::name()))?;
+    Ok((message, form.is_some()))
 }
 
 /// Runs a step for each shard. The error names all that failed, and has the first one's reason.

@@ -8,8 +8,12 @@
 //! 3. Otherwise the value is decoded and compared, each time that it is sent.
 //!
 //! Step 2 rejects no value of a safe shape, so the cache of step 1 never changes a result.
+//!
+//! These steps know only the sender's program. A receiver of another release compares the value's `form`.
 
 mod encoder;
+mod form;
+mod form_hasher;
 mod problem;
 mod replay;
 mod shape;
@@ -24,6 +28,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use encoder::Encoder;
+pub use form::{Form, Unreadable, decode_checked};
 pub use problem::Unsendable;
 use problem::{Problem, Reason};
 use shape::{Lookup, Shape};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::encode_checked;
+use super::{Form, Unreadable, decode_checked, encode_checked};
 
 trait Value: Serialize + DeserializeOwned + PartialEq + Debug + 'static {}
 
@@ -29,7 +29,8 @@ fn arrives<T: Value>(value: T) {
     for _ in 0..2 {
         let bytes = encode_checked(&value, vec![7]).unwrap();
         assert_eq!(bytes, postcard::to_extend(&value, vec![7]).unwrap());
-        assert_eq!(postcard::from_bytes::<T>(&bytes[1..]).unwrap(), value);
+        let received = decode_checked::<T>(&bytes[1..], Some(Form::of(&value)));
+        assert_eq!(received.unwrap(), value);
     }
 }
 
@@ -297,4 +298,69 @@ fn a_value_is_decoded_only_if_it_has_a_new_part() {
     };
     let decoded: Vec<u8> = (0..=255).filter(|mask| is_decoded(*mask)).collect();
     assert_eq!(decoded, [0, 1, 2, 4, 8, 16, 32, 64, 128]);
+}
+
+/// What a release with the type `R` makes of a value.
+fn received<R: Value>(sent: &impl Value) -> Result<R, Unreadable> {
+    let mut bytes = encode_checked(sent, Vec::new()).unwrap();
+    bytes.extend(Form::of(sent).trailer());
+    let (bytes, form) = Form::split(&bytes);
+    decode_checked(bytes, form)
+}
+
+#[test]
+fn j7_another_release_reads_the_same_value_or_none() {
+    types! {
+        enum Old { Ping, Suspend, Wipe }
+        enum Inserted { Ping, Reboot, Suspend, Wipe }
+        enum Swapped { Suspend, Ping }
+        enum Renamed { #[serde(rename = "Ping")] Hello }
+        struct Pay { from: u32, to: u32 }
+        struct Reversed { to: u32, from: u32 }
+        struct Wider { from: u64, to: u128 }
+        struct Signed { from: i32, to: u32 }
+        struct Longer { from: u32, to: u32, tail: [u8; Form::TRAILER_BYTES] }
+    }
+    let (pay, refused) = (Pay { from: 1, to: 2 }, Some(Unreadable::OtherForm));
+    assert_eq!(received(&Inserted::Ping), Ok(Old::Ping));
+    assert_eq!(received(&Renamed::Hello), Ok(Old::Ping));
+    assert_eq!(received(&pay), Ok(Wider { from: 1, to: 2 }));
+    assert_eq!(received::<Old>(&Inserted::Suspend).err(), refused);
+    assert_eq!(received::<Inserted>(&Old::Wipe).err(), refused);
+    let both = vec![Some(Old::Ping), Some(Old::Suspend)];
+    assert_eq!(received::<Vec<Option<Swapped>>>(&both).err(), refused);
+    let keys = BTreeMap::from([(7_u32, pay.clone())]);
+    assert_eq!(received::<BTreeMap<u32, Reversed>>(&keys).err(), refused);
+    assert_eq!(received::<Signed>(&pay).err(), refused);
+    assert_eq!(received::<Longer>(&pay), Err(Unreadable::Undecodable));
+}
+
+#[test]
+fn j7_the_form_ignores_the_order_of_a_collection_and_never_changes() {
+    types! {
+        enum Event { Seen, Moved(u8, i8), Named { by: Option<String> }, Sized(u64) }
+    }
+    let by = Some("ann".to_owned());
+    let mut events = vec![
+        Event::Seen,
+        Event::Moved(1, 2),
+        Event::Named { by },
+        Event::Sized(3),
+    ];
+    let form = Form::of(&events);
+    events.reverse();
+    assert_eq!(Form::of(&events), form);
+    let others = (
+        true,
+        -1_i64,
+        0.5_f32,
+        0.5_f64,
+        Bytes::new(),
+        None::<u8>,
+        BTreeMap::from([('a', ())]),
+    );
+    assert_eq!(
+        Form::of(&(events, others)).trailer(),
+        [0xc5, 0x2, 0x6e, 0x26, 0xf5, 0x9c, 0xc1, 0xfe]
+    );
 }
