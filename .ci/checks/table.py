@@ -230,7 +230,7 @@ GATE = [
         "python-types",
         "mypy and pyright for the Python SDK, its examples, and planted mistakes",
         '.ci/tool sdks.python "$funk" types',
-        load=Load.PROCESSOR, paths=(*PYTHON_SDK, "examples/python"), tools=("node",), job="python",
+        load=Load.PROCESSOR, paths=(*PYTHON_SDK, "examples/python", "testing/suites/behaviours/programs"), tools=("node",), job="python",
     ),
     gate(
         "typescript-types",
@@ -368,6 +368,12 @@ FULL = [
         {TESTS} --count 3 --package funk-sim-tests --features speed --test simulations -- speed::""",
         load=Load.IDLE, after=("build",), uses=PROGRAM, tests=("funk-benches", *SIMULATOR), paths=("sdk", "examples/python/rooms.py"),
         tools=("nginx", "wrk", "perf", "postgresql", "node"), node_version=22,
+    ),
+    full(
+        "python-versions",
+        "the Python SDK's values, calls and frameworks on the oldest and the newest supported Python",
+        '.ci/tool sdks.python "$funk" versions',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=PYTHON_SDK, tools=("python3.11", "python3.15"),
     ),
     full(
         "examples",

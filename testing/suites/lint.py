@@ -18,7 +18,7 @@ SETTINGS = SUITES / "linters"
 TOOLS = TARGET / "linters"
 NODE = TOOLS / "node"
 # `sdks.python` checks the types of these against their real dependencies.
-TYPED_ELSEWHERE = ("sdk/python/", "examples/python/")
+TYPED_ELSEWHERE = ("sdk/python/", "examples/python/", "testing/suites/behaviours/programs/")
 
 
 def python_tools() -> Path:

@@ -56,6 +56,11 @@ def test_two_equal_calls_each_take_effect_once_when_their_caller_runs_again(fast
     assert wallets.call_sync(key, Pay(0)) == 20
 
 
+def test_the_call_of_a_route_without_a_key_takes_effect_once(server: Cluster, key: str) -> None:
+    responses = [server.post("/pay", params={"wallet": key}, headers=CLIENT | {"idempotency-key": key + name}) for name in "aab"]
+    assert [response.json() for response in responses] == [100, 100, 200]
+
+
 def test_a_task_that_outlives_its_failed_handler_does_not_repeat_a_call(key: str) -> None:
     with transaction(key, kind=bills) as bill:
         bill.set_timer("straggle", after=0)

@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, SecretStr, ValidationError
 
 pytestmark = pytest.mark.usefixtures("outside")
 FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
+ITEM = {"count": 0}
 
 
 class Item(BaseModel):
@@ -26,8 +27,8 @@ class Cart:
 
 def test_unknown_fields_stay_with_their_objects(key: str) -> None:
     with transaction(key) as entity:
-        entity.set({"items": [{"a": 1}, {"b": 2}], "by_id": {"1": {"c": 3}, "2": {"d": 4}}, "sum": 1, "new": 10**30})
-        entity.map("rows", dict).put("row", {"e": 5})
+        entity.set({"items": [ITEM | {"a": 1}, ITEM | {"b": 2}], "by_id": {"1": ITEM | {"c": 3}, "2": ITEM | {"d": 4}}, "sum": 1, "new": 10**30})
+        entity.map("rows", dict).put("row", ITEM | {"e": 5})
     with transaction(key) as entity:
         cart = assert_type(entity.get(Cart), Cart)
         del cart.items[0], cart.by_id[1]

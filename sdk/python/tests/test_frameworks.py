@@ -4,7 +4,7 @@ import pytest
 from funk_cluster import transaction
 from funk_cluster.testing import Cluster
 
-SERVERS = {"fastapi": "fastapi", "django-asgi": "fastapi", "flask": "django", "django-wsgi": "django"}
+SERVERS = {"fastapi": "fastapi", "starlette": "fastapi", "django-asgi": "fastapi", "flask": "django", "django-wsgi": "django"}
 ROWS = [(framework, order) for framework in SERVERS for order in ("inside", "outside")] + [("fastapi", "installed")]
 
 
@@ -25,5 +25,5 @@ def test_a_success_stores_all_its_writes(
     assert run("value") == (True, 1, 0)
     assert run("both") == (True, 2, 1)
     if middleware == "errors":
-        # Outside FastAPI the SDK does not see an exception that the application turns into a success.
-        assert run("fail") in [(False, 2, 1), (True, 2, 1) if framework == "fastapi" else (True, 3, 2)]
+        assert run("fail")[1:] == (2, 1)
+        assert run("handled") == (True, 2, 1)

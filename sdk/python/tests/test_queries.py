@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from funk_cluster import FunkError, Kind, Term, transaction
+from funk_cluster import FunkError, Kind, QueryError, Term, transaction
 from funk_cluster._terms import encode
 from funk_cluster.testing import Cluster
 from hypothesis import given
@@ -125,6 +125,16 @@ def test_the_program_derives_the_terms_that_an_older_one_has_left_out(beside: Cl
     assert tickets.call_sync(key, Count(key), int) == 1
     assert by_price.find_sync(equal=(key, 0), states=Ticket).entries[0].value == Ticket(key)
     assert beside.get("/tickets", params={"owner": key, "cursor": "?"}, headers=CLIENT).status_code == 400
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_count_stops_early_only_if_it_is_told_to(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("funk_cluster._query.MAX_COUNT", 2)
+    for number in range(3):
+        store(tickets, f"{key}/{number}", Ticket(key, number))
+    assert by_price.count_sync(prefix=(key,), up_to=2) == 2
+    with pytest.raises(QueryError, match="2 matches or more"):
+        by_price.count_sync(prefix=(key,))
 
 
 @pytest.mark.usefixtures("outside")

@@ -49,6 +49,17 @@ def test_a_reader_of_the_entity_that_it_has_created_ends_with_that_entity(key: s
 
 
 @pytest.mark.usefixtures("outside")
+def test_a_reader_of_an_empty_key_is_authorised_again_for_the_entity_that_appears(key: str) -> None:
+    with transaction(key) as room:
+        posts = room.log("posts", str)
+    post(key, "theirs")
+    for read in (posts.wait, lambda: next(posts.tail()), lambda: next(posts.tail(recheck=lambda: False))):
+        with pytest.raises(LogEnded):
+            read()
+    assert next(posts.tail(recheck=lambda: True)).value == "theirs"
+
+
+@pytest.mark.usefixtures("outside")
 def test_a_waiting_reader_ends_when_its_entity_expires(key: str) -> None:
     async def read() -> None:
         async with transaction(key) as room:

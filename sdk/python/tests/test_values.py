@@ -99,6 +99,80 @@ def test_a_change_that_the_json_does_not_show_fails(key: str) -> None:
 
 
 @dataclass
+class Counted:
+    items: list[int] = field(default_factory=list)
+    total: int = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self.total = sum(self.items)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_a_field_without_init_is_derived_again_or_fails(is_strict: bool) -> None:
+    value = {"a": [Counted([1, 2])]}
+    Codec().encode(dict[str, list[Counted]], value, is_strict=is_strict)
+    value["a"][0].total += 1
+    with pytest.raises(ValueError, match=re.escape("value[*][*].total has `init=False`")):
+        Codec().encode(dict[str, list[Counted]], value, is_strict=is_strict)
+
+
+@pytest.mark.parametrize(
+    ("model", "number"),
+    [(float, b"9007199254740993"), (int, b"9007199254740993.0"), (Decimal, b"0.12345678901234567890123"), (Any, b"0.12345678901234567890123")],
+)
+def test_a_number_that_its_model_would_round_is_not_read(model: Any, number: bytes) -> None:
+    with pytest.raises(FunkError, match="would round"):
+        load(list[model], b"[1,%b]" % number)
+
+
+@given(st.integers(), FINITE)
+def test_other_numbers_are_read(integer: int, number: float) -> None:
+    assert load(tuple[int, float, float], b"[%d,%r,%.17g]" % (integer, number, 0.1)) == (integer, number, 0.1)
+    assert load(float, b"%.17g" % number) == number
+
+
+def test_an_integer_that_a_float_would_round_is_not_written() -> None:
+    with pytest.raises(ValueError, match="would read back as float"):
+        Codec().encode(Order, Order(price=2**53 + 1))
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_row_that_is_changed_in_place_is_put_or_fails_the_commit(key: str) -> None:
+    with transaction(key) as entity:
+        entity.map("rows", list[int]).put("a", [1])
+    for commits_first in (False, True):
+        with pytest.raises(FunkError, match="changed in place"), transaction(key) as entity:
+            row = entity.map("rows", list[int]).range()["a"]
+            if commits_first:
+                entity.commit()
+            entity.set(1)
+            row.append(2)
+    with transaction(key) as entity:
+        rows = entity.map("rows", list[int])
+        assert (entity.get(int), rows.range()) == (0, {"a": [1]})
+        (row := rows.range()["a"]).append(2)
+        rows.put("a", row)
+        entity.commit()
+        (row := rows.range()["a"]).append(3)
+        rows.put("b", row)
+        rows.delete("a")
+    with transaction(key) as entity:
+        assert entity.map("rows", list[int]).range() == {"b": [1, 2, 3]}
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_read_without_a_limit_returns_everything(key: str) -> None:
+    with transaction(key) as entity:
+        for number in range(1200):
+            entity.map("rows", int).put(str(number), number)
+            entity.log("entries", int).append(number)
+    with transaction(key) as entity:
+        for view in (entity, entity.snapshot):
+            assert len(view.map("rows", int).range()) == len(view.log("entries", int).read()) == 1200
+            assert len(view.map("rows", int).range(limit=7)) == len(view.log("entries", int).read(limit=7)) == 7
+
+
+@dataclass
 class Old:
     credit: int = 0
 

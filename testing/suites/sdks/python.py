@@ -1,4 +1,4 @@
-"""Checks the Python SDK with a built program. Without a PART it runs all but the last two:
+"""Checks the Python SDK with a built program. Without a PART it runs all but the last three:
 
   install      only installs the packages
   types        the types and the planted mistakes, with mypy and pyright
@@ -7,6 +7,7 @@
   quickstart   builds the wheel, and follows docs/learning/python.md in a clean project, up to its chaos run
   examples     that chaos run, also with a counter in memory; the examples under chaos (shop, room and search on both stores);
                200 turns of LangGraph
+  versions     values, releases, calls and frameworks on the oldest and the newest supported Python
   pods         the shop with the flags, users and mounts of the manifests; it needs root
   total-loss   the same shop through a total loss, with the commands of the manifests; it needs root
 
@@ -24,6 +25,10 @@ from .options import Options, Part, parse
 
 TOOLS = TARGET / "sdk-python"
 TESTS = "sdk/python/tests"
+BEHAVIOURS = "testing/suites/behaviours/programs"
+# The oldest and the newest supported Python, and the tests that depend on the version most.
+VERSIONS = ("python3.11", "python3.15")
+TESTS_OF_VERSIONS = ("annotations", "calls", "frameworks", "releases", "routes", "tries", "values")
 EXAMPLES = ("chat", "agent", "shop", "room", "search")
 EXAMPLES_ON_POSTGRESQL = ("shop", "room", "search")
 # Only the quick start installs the SDK. Everything else imports it from the checkout, which must stay free of bytecode.
@@ -56,6 +61,9 @@ def prepare(options: Options) -> None:
 def types(_: Options) -> None:
     sources = ["sdk/python/src", TESTS, "sdk/python/hatch_build.py", *(f"examples/python/{example}" for example in (*EXAMPLES, "mail"))]
     run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", *sources, cwd=ROOT)
+    # These scripts import each other, although their folder is inside a package.
+    bases = {"MYPYPATH": os.pathsep.join(["sdk/python/src", BEHAVIOURS])}
+    run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", "--explicit-package-bases", BEHAVIOURS, cwd=ROOT, env=bases)
     # Without Node and this variable, pyright would download Node, and look for a newer version of itself.
     provide("node")
     run("pyright", "--project", "sdk/python", cwd=ROOT, env={"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"})
@@ -63,6 +71,14 @@ def types(_: Options) -> None:
 
 def tests(_: Options) -> None:
     run("pytest", "-m", "not long", "--ignore", f"{TESTS}/test_quickstart.py", TESTS, cwd=ROOT)
+
+
+def versions(_: Options) -> None:
+    for python in VERSIONS:
+        provide(python)
+        programs = python_packages(ROOT / TESTS, TOOLS / python, python)
+        files = [f"{TESTS}/test_{name}.py" for name in TESTS_OF_VERSIONS]
+        run(programs / "pytest", "-m", "not long", *files, cwd=ROOT, env={"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"})
 
 
 def workflows(options: Options) -> None:
@@ -117,6 +133,7 @@ PARTS: dict[str, Part] = {
     "workflows": workflows,
     "quickstart": quickstart,
     "examples": examples,
+    "versions": versions,
     "pods": pods,
     "total-loss": total_loss,
 }

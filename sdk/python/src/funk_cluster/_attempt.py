@@ -11,7 +11,7 @@ from typing import Any, Literal, NoReturn
 
 from . import _running, _wire
 from ._branches import Branches, beside, complete, nested_operations, pause, retrieve, settle, shielded
-from ._codec import Codec, load
+from ._codec import Codec, load, read
 from ._due import WAIT, Due
 from ._errors import CutOff, StepConflict, Unstorable, causes, load_error, reason_to_give_up, store_error, time_of_error
 from ._mutex import Mutex
@@ -156,7 +156,7 @@ class Attempt:
 
     def decode(self, model: Any, data: bytes, *, has_version: bool = False, migrate: Migrate | None = None) -> Any:
         try:
-            return load(model, in_version(self._version, data, model, migrate) if has_version else data)
+            return read(model, in_version(self._version, data, model, migrate)) if has_version else load(model, data)
         except Exception:
             # Only now, because entering these takes longer than replaying a step.
             with self._or_abort(), self._session.reading():

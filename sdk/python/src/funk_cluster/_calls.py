@@ -41,6 +41,8 @@ class OutgoingCall:
             except CallError as error:
                 if self._may_have_run or not (is_expired(error) and session.has_completed):
                     raise
+        if not self._has_own_key:
+            self._headers |= _running.cause_headers()
         return (yield from self._retry(caller.url_for_others) if caller else _running.from_here(self._retry))
 
     def _retry(self, url: Callable[[], str], cause: dict[str, str] | None = None) -> Steps[bytes]:

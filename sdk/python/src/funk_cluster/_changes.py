@@ -1,7 +1,6 @@
 """The pages that a handler of changes gets."""
 
 import base64
-import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, cast, overload
 
 from . import _codec
+from ._json import serialize
 from ._schema import Migrate, Schema
 from ._typing import V_co
 from ._wire import T
@@ -56,7 +56,7 @@ class Change(Generic[V_co]):
         """Decodes a row, an entry or a value. None if it was removed. `version` and `migrate` are those of the map."""
         schema = self.kind._schema if self.type == "value" else Schema(f"a row of {self.collection}", version, migrate)
         try:
-            return None if self.data is None else _codec.load(model, schema.read(model, self.data))
+            return None if self.data is None else _codec.read(model, schema.read(model, self.data))
         except Exception as error:
             error.add_note(f"in a change of {self.kind.name} {self.key!r}")
             raise
@@ -104,8 +104,9 @@ def _text(line: Mapping[str, Any], name: str) -> str | None:
 def _data(line: Mapping[str, Any]) -> bytes | None:
     if "base64" in line:
         return base64.b64decode(line["base64"])
-    text = json.dumps(line["state"]) if "state" in line else line.get("text")
-    return None if text is None else text.encode()
+    if "state" in line:
+        return serialize(line["state"])
+    return None if (text := line.get("text")) is None else str.encode(text)
 
 
 def read_page(posted: Mapping[str, Any], kinds: "Mapping[str, Kind]") -> ChangePage:

@@ -87,7 +87,7 @@ class Client(httpx2.Client):
     It retries after a broken connection, a timeout, 502, 503 and 504, with a random backoff and not before `Retry-After`.
     When no further attempt can begin within `retry_for` seconds, the last outcome is the caller's.
 
-    Only routes with a key deduplicate the attempts.
+    A route with a key takes effect once. A route without one runs again, but its calls of entities take effect once.
     """
 
     def __init__(self, base_url: str | None = None, *, retry_for: float = 60, **options: Any) -> None:

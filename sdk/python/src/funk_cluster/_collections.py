@@ -4,18 +4,20 @@ import inspect
 import json
 import math
 import random
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic
 
 from . import _wire
-from ._codec import load
+from ._codec import read
 from ._connections import Request
 from ._schema import Schema
 from ._session import Handle, Session
 from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
 
+ALL = sys.maxsize
 # In seconds.
 WAIT_TIMEOUT = 20
 # In seconds: how long the authorisation of a tail's reader lasts. It varies, so that readers do not reconnect together.
@@ -38,7 +40,7 @@ class Entry(Generic[T]):
 
 
 class LogEnded(FunkError):
-    """The entity of a log was deleted or has expired, or the proxy cannot rule that out. Or the reader's authorisation has expired.
+    """The entity of a log was deleted or has expired, or the proxy cannot rule that out. Or the reader's authorisation has expired, or is older than the entity.
 
     Authorise the reader again before it continues.
     """
@@ -57,6 +59,8 @@ class Reader:
     on_gap: OnGap | None
     # Otherwise it also ends when its log is cleared.
     follows_entity: bool = True
+    # Only a tail has one.
+    authorisation: "Authorisation | None" = None
 
 
 class Authorisation:
@@ -71,6 +75,9 @@ class Authorisation:
     def _next_expiry() -> float:
         return time.monotonic() + random.uniform(MIN_READER_AGE, MAX_READER_AGE)
 
+    def expire(self) -> None:
+        self._expires = -math.inf
+
     def wait_timeout(self) -> float:
         return round(max(0, min(WAIT_TIMEOUT, self._expires - time.monotonic())), 3)
 
@@ -83,7 +90,7 @@ class Authorisation:
     @staticmethod
     def _require(has_access: object) -> None:
         if not has_access:
-            raise LogEnded(410, "the reader has to be authorised again: a tail ends within a minute, unless its `recheck` returns true")
+            raise LogEnded(410, "the reader has to be authorised again: a tail ends within a minute, or when its entity is created, unless its `recheck` returns true")
 
     def check(self) -> None:
         if inspect.isawaitable(has_access := self._ask()):
@@ -107,6 +114,7 @@ class Collection(Handle, Generic[T]):
         """Deletes everything in it, at a cost that does not depend on its size."""
         self._write("DELETE", "")
         self._session.codec.forget_below(f"{self._path}/")
+        self._session.each_rows(lambda rows: rows.forget_below(f"{self._path}/"))
 
     def _write(self, method: str, rest: str, body: bytes = b"") -> None:
         if self._is_snapshot:
@@ -123,22 +131,32 @@ class BaseMap(Collection[T]):
     _resource = "maps"
 
     def put(self, item: str, value: T) -> None:
-        """Stores the value as it is now. Unlike the entity's value, a row must be put again after a change."""
-        data = self._session.encode(self._model, value, self._row(item))
-        self._write("PUT", f"/{escape(item)}", self._schema.write(self._model, data))
+        """Stores the value as it is now. A row that was read and then changed must be put again, or the commit fails."""
+        session, row = self._session, self._row(item)
+        data = self._schema.write(self._model, session.encode(self._model, value, row), may_revert=row not in session.rows.current)
+        self._write("PUT", f"/{escape(item)}", data)
+        session.each_rows(lambda rows: rows.note_put(row))
 
     def delete(self, item: str) -> None:
         """Deletes a row, if it exists."""
         self._write("DELETE", f"/{escape(item)}")
-        self._session.codec.forget(self._row(item))
+        self._session.codec.forget(row := self._row(item))
+        self._session.each_rows(lambda rows: rows.forget(row))
 
     def _row(self, item: str) -> str:
         return f"{self._path}/{escape(item)}"
 
-    def _decode(self, item: str, data: bytes) -> Any:
-        with self._session.reading():
-            data = self._schema.read(self._model, data)
-            return load(self._model, data) if self._is_snapshot else self._session.codec.decode(self._model, data, self._row(item))
+    def _decode(self, item: str, stored: bytes) -> Any:
+        session, row = self._session, self._row(item)
+        with session.reading():
+            data = self._schema.read(self._model, stored)
+            if self._is_snapshot:
+                return read(self._model, data)
+            value = session.codec.decode(self._model, data, row)
+        session.rows.watch(row, self._name, self._model, value)
+        if self._schema.revert and self._schema.is_current(stored):
+            session.rows.current.add(row)
+        return value
 
     def _get(self, *items: str) -> Steps[list[T | None]]:
         rows = yield from self._session.read(*map(self._row, items))
@@ -147,7 +165,8 @@ class BaseMap(Collection[T]):
     def _length(self) -> Steps[int]:
         return int((yield from self._page({"limit": 0}))["length"])
 
-    def _range(self, prefix: str, after: str | None, before: str | None, reverse: bool, limit: int) -> Steps[dict[str, T]]:
+    def _range(self, prefix: str, after: str | None, before: str | None, reverse: bool, limit: int | None) -> Steps[dict[str, T]]:
+        limit = ALL if limit is None else limit
         rows: dict[str, T] = {}
         bounds = {"prefix": prefix, "after": after, "before": before, "reverse": str(reverse).lower()}
         # A page ends early at a size limit.
@@ -172,9 +191,9 @@ class Map(BaseMap[T]):
         return self._session.run(self._length())
 
     def range(
-        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int = 100
+        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> dict[str, T]:
-        """Rows in order, between exclusive bounds. Fewer than `limit` means that there are no more."""
+        """All rows between the exclusive bounds, in order, or the first `limit` of them."""
         return self._session.run(self._range(prefix, after, before, reverse, limit))
 
 
@@ -190,9 +209,9 @@ class AsyncMap(BaseMap[T]):
         return await self._session.arun(self._length())
 
     async def range(
-        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int = 100
+        self, *, prefix: str = "", after: str | None = None, before: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> dict[str, T]:
-        """Rows in order, between exclusive bounds. Fewer than `limit` means that there are no more."""
+        """All rows between the exclusive bounds, in order, or the first `limit` of them."""
         return await self._session.arun(self._range(prefix, after, before, reverse, limit))
 
 
@@ -217,7 +236,7 @@ class BaseLog(Collection[T]):
 
     def _entries(self, page: Any) -> list[Entry[T]]:
         with self._session.reading():
-            return [Entry(entry["index"], entry["id"], load(self._model, body_of(entry))) for entry in page["entries"]]
+            return [Entry(entry["index"], entry["id"], read(self._model, body_of(entry))) for entry in page["entries"]]
 
     def _wait(self, reader: Reader, timeout: float) -> Steps[tuple[list[Entry[T]], OnGap | None]]:
         """Returns the next entries, and `on_gap` if a gap precedes them. A gap may arrive without entries."""
@@ -232,6 +251,11 @@ class BaseLog(Collection[T]):
             if session.is_websocket and reader.follows_entity:
                 session.failure = session.failure or ended
             raise ended
+        # The reader was authorised for a key without an entity.
+        if page.get("created") and session.caller != "job":
+            if not reader.authorisation:
+                raise LogEnded(410, f"the entity of the log {self._name} was created after this reader was authorised; use tail() with `recheck`")
+            reader.authorisation.expire()
         entries = self._entries(page)
         reader.cursor = page.get("cursor", reader.cursor)
         reader.after = entries[-1].id if entries else reader.after
@@ -241,7 +265,8 @@ class BaseLog(Collection[T]):
             raise LogTrimmed(410, f"entries of the log {self._name} were deleted before they were read; pass `on_gap` to continue")
         return entries, reader.on_gap
 
-    def _read(self, start: int, limit: int) -> Steps[list[Entry[T]]]:
+    def _read(self, start: int, limit: int | None) -> Steps[list[Entry[T]]]:
+        limit = ALL if limit is None else limit
         entries: list[Entry[T]] = []
         while len(entries) < limit and (page := (yield from self._page({"from": start, "limit": limit - len(entries)})))["entries"]:
             entries += self._entries(page)
@@ -261,8 +286,8 @@ class BaseLog(Collection[T]):
 class Log(BaseLog[T]):
     """An append-only list of an entity. Reads return the oldest entry first."""
 
-    def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
-        """At most `limit` entries, from the index `start`."""
+    def read(self, start: int = 0, *, limit: int | None = None) -> list[Entry[T]]:
+        """All entries from the index `start`, or the first `limit` of them."""
         return self._session.run(self._read(start, limit))
 
     def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
@@ -287,9 +312,10 @@ class Log(BaseLog[T]):
         Raises `LogEnded` when the entity is deleted or expires. Where entries are missing it calls `on_gap()`, or else raises `LogTrimmed`.
 
         The reader may lose access. So at least once a minute it calls `recheck()`, and raises `LogEnded` unless that returns true.
-        Without `recheck` it raises `LogEnded` at that time, except in a job.
+        Without `recheck` it raises `LogEnded` at that time, except in a job. It does the same when an entity is created at an empty key.
         """
-        reader, authorisation = Reader(after, self._session.cursor, on_gap), Authorisation(self._session, recheck)
+        authorisation = Authorisation(self._session, recheck)
+        reader = Reader(after, self._session.cursor, on_gap, authorisation=authorisation)
         while True:
             for entry in self._next(reader, authorisation.wait_timeout()):
                 authorisation.check()
@@ -309,8 +335,8 @@ class Log(BaseLog[T]):
 class AsyncLog(BaseLog[T]):
     """A `Log` whose reads are awaited."""
 
-    async def read(self, start: int = 0, *, limit: int = 100) -> list[Entry[T]]:
-        """At most `limit` entries, from the index `start`."""
+    async def read(self, start: int = 0, *, limit: int | None = None) -> list[Entry[T]]:
+        """All entries from the index `start`, or the first `limit` of them."""
         return await self._session.arun(self._read(start, limit))
 
     async def last(self, count: int, *, before: int | None = None) -> list[Entry[T]]:
@@ -327,7 +353,8 @@ class AsyncLog(BaseLog[T]):
 
     async def tail(self, after: str | None = None, *, on_gap: OnGap | None = None, recheck: Recheck | None = None) -> AsyncIterator[Entry[T]]:
         """Yields each durable entry until the entity or the authorisation ends, as `Log.tail` does. `on_gap` and `recheck` may be `async`."""
-        reader, authorisation = Reader(after, self._session.cursor, on_gap), Authorisation(self._session, recheck)
+        authorisation = Authorisation(self._session, recheck)
+        reader = Reader(after, self._session.cursor, on_gap, authorisation=authorisation)
         while True:
             for entry in await self._next(reader, authorisation.wait_timeout()):
                 await authorisation.acheck()

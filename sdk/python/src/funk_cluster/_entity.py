@@ -8,13 +8,13 @@ from typing import Any, Generic, Unpack, overload
 
 from . import _running, _wire
 from ._caller import Posted, Refused, check_caller
-from ._codec import Codec, load
+from ._codec import Codec, load, read
 from ._collections import AsyncLog, AsyncMap, Log, Map
 from ._keys import Key, key_text
 from ._kind import DEFAULT_KIND, Kind
 from ._messages import Call, schema_of
 from ._outside import OutsideSession
-from ._schema import Migrate, Schema
+from ._schema import Migrate, Revert, Schema
 from ._session import Handle, Session, initial
 from ._times import Retries, repetition, retry_policy, seconds
 from ._typing import ModelOf, Sendable, V
@@ -65,7 +65,7 @@ class View(Handle, Generic[V]):
         if data is None:
             return initial(model, default)
         with self._session.reading():
-            return load(model, self._session.schema.read(model, data))
+            return read(model, self._session.schema.read(model, data))
 
 
 class Snapshot(View[V]):
@@ -91,9 +91,9 @@ class Snapshot(View[V]):
         """
         return self._session.run(self._get(model, default))
 
-    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> Map[T]:
+    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None) -> Map[T]:
         """The map of this name. Its rows have versions as the value of a `Kind` does."""
-        return Map(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
+        return Map(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate, revert))
 
     def log(self, name: str, model: type[T]) -> Log[T]:
         """The log of this name, whose entries have this model."""
@@ -123,9 +123,9 @@ class AsyncSnapshot(View[V]):
         """
         return await self._session.arun(self._get(model, default))
 
-    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None) -> AsyncMap[T]:
+    def map(self, name: str, model: type[T], *, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None) -> AsyncMap[T]:
         """The map of this name. Its rows have versions as the value of a `Kind` does."""
-        return AsyncMap(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate))
+        return AsyncMap(self._session, name, model, self._is_snapshot, Schema(f"a row of {name}", version, migrate, revert))
 
     def log(self, name: str, model: type[T]) -> AsyncLog[T]:
         """The log of this name, whose entries have this model."""
@@ -372,8 +372,8 @@ class Entity(BaseEntity[V], Snapshot[V]):
         The result has the type `reply`, or else the one that the message declares with `Call`, or else that of the handler's annotation.
         The other entity commits by itself, whatever becomes of this transaction.
 
-        If a message, timer, call, step or request with an `Idempotency-Key` runs again and makes an equal call, that takes effect once.
-        Anywhere else, pass an `idempotency_key`. Either lasts for --keep-idempotency-keys (10 minutes).
+        If a message, timer, call, step or request with an `Idempotency-Key` runs again, its calls take effect once. A call whose message
+        then differs fails with 422. Anywhere else, pass an `idempotency_key`, which lasts for --keep-idempotency-keys (10 minutes).
         """
         _wire.check_may_block()
         return _wire.run(kind._call(self._session, key, message, reply, idempotency_key))

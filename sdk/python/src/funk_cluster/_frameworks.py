@@ -17,7 +17,7 @@ DJANGO_STATUSES = {
 }
 
 
-def _loaded(name: str) -> Any:
+def loaded(name: str) -> Any:
     """The class of this name, or else an empty tuple, of which nothing is an instance."""
     module, _, attribute = name.rpartition(".")
     return getattr(sys.modules.get(module), attribute, ())
@@ -31,14 +31,14 @@ def with_status(error: Any) -> FunkError | None:
     """The status and the text of an exception, if it has a status."""
     if isinstance(error, FunkError):
         return error
-    if isinstance(error, (_loaded("starlette.exceptions.HTTPException"), _loaded("rest_framework.exceptions.APIException"))):
+    if isinstance(error, (loaded("starlette.exceptions.HTTPException"), loaded("rest_framework.exceptions.APIException"))):
         return _with_detail(error.status_code, error.detail)
-    if isinstance(error, _loaded("werkzeug.exceptions.HTTPException")):
+    if isinstance(error, loaded("werkzeug.exceptions.HTTPException")):
         if (response := error.response) is not None:
             return FunkError(error.code or response.status_code, response.get_data().decode(errors="replace"), is_json=response.is_json)
         return _with_detail(error.code or 500, error.description or error.name)
     for name, status in DJANGO_STATUSES.items():
-        if isinstance(error, _loaded(name)):
+        if isinstance(error, loaded(name)):
             return FunkError(status, str(error) or type(error).__name__)
     return None
 
@@ -46,9 +46,9 @@ def with_status(error: Any) -> FunkError | None:
 def not_found(request: Mapping[str, Any], text: str) -> Any:
     """The exception that the request's framework turns into 404. Any other would be logged as a crash."""
     if "werkzeug.request" in request:
-        return _loaded("werkzeug.exceptions.NotFound")(text)
+        return loaded("werkzeug.exceptions.NotFound")(text)
     if "starlette.exception_handlers" in request:
-        return _loaded("starlette.exceptions.HTTPException")(404, text)
-    if http404 := _loaded("django.http.Http404"):
+        return loaded("starlette.exceptions.HTTPException")(404, text)
+    if http404 := loaded("django.http.Http404"):
         return http404(text)
     return Refused(404, text)

@@ -14,10 +14,10 @@ from ._messages import Call
 from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
 from ._routes import Declaration, RouteOptions
-from ._schema import MAX_VERSION, Migrate, Schema
+from ._schema import MAX_VERSION, Migrate, Revert, Schema
 from ._tasks import start_thread
 from ._times import Duration, repetition, set_schedule
-from ._typing import A, CallDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply
+from ._typing import A, CallDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply, signature_of
 from ._wire import FunkError, Steps, T, named, new_name, query
 
 if TYPE_CHECKING:
@@ -51,6 +51,8 @@ class Kind(Generic[V_co]):
     The name is stored, and is the `kind=` of their routes. `migrate(version, data)` takes the JSON of an earlier version of the value, and
     returns that of the current one. A handler takes an `AsyncEntity[Order]` if it is `async`, and otherwise an `Entity[Order]`.
 
+    `revert(data)` is the inverse of `migrate`. While it is set, values are stored in the version before, so the release can be rolled back.
+
     `key` converts a key, as `int`, `UUID` or `str.lower` do, or raises. Any spelling but that of its result fails with 404.
 
     With `strict_jobs`, a job gets the stored copy of a step's exception at once, so that a replay cannot take another path. Signals that a job
@@ -61,14 +63,17 @@ class Kind(Generic[V_co]):
 
     @overload
     def __init__(
-        self, name: str, model: type[V_co], *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+        self, name: str, model: type[V_co], *,
+        key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None, strict_jobs: bool = False,
     ) -> None: ...
     @overload
     def __init__(
-        self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+        self, name: str, model: Any = None, *,
+        key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None, strict_jobs: bool = False,
     ) -> None: ...
     def __init__(
-        self, name: str, model: Any = None, *, key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, strict_jobs: bool = False
+        self, name: str, model: Any = None, *,
+        key: Convert | None = None, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None, strict_jobs: bool = False,
     ) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"the name of a kind has 1 to 64 letters, digits, '_' and '-', unlike {name!r}")
@@ -81,7 +86,7 @@ class Kind(Generic[V_co]):
         self.model = model
         """The type of their values, if the kind has one."""
         self._convert_key = key
-        self._schema = Schema(f"the value of this {name}", version, migrate)
+        self._schema = Schema(f"the value of this {name}", version, migrate, revert)
         self._has_strict_jobs = strict_jobs
         self._jobs: dict[str, JobOptions] = {}
         # By `timer`, `job`, `message`, `rejection`, `failure` or `signal`, and name.
@@ -342,7 +347,7 @@ class Kind(Generic[V_co]):
 
 def _check_parameters(handler: Handler, work: str) -> None:
     """Otherwise the mistake would show only when the work arrives, which is then retried for ever."""
-    signature = inspect.signature(handler, follow_wrapped=False)
+    signature = signature_of(handler, follow_wrapped=False)
     try:
         signature.bind(*[None] * (len(PARAMETERS.get(work, ())) or (2 if len(signature.parameters) > 1 else 1)))
     except TypeError:

@@ -2,7 +2,6 @@
 
 import base64
 import functools
-import inspect
 import json
 import sys
 from collections.abc import Callable
@@ -15,10 +14,12 @@ from weakref import WeakKeyDictionary
 from pydantic import PydanticUserError
 from pydantic_core import to_json
 
-from ._codec import Codec, load, shape, sort_sets
-from ._schema import Migrate, Schema
+from ._codec import Codec, load, read_whole, shape
+from ._json import parse, serialize
+from ._objects import sort_sets
+from ._schema import Migrate, Revert, Schema
 from ._tasks import logger
-from ._typing import R
+from ._typing import R, signature_of
 from ._wire import FunkError, body_of
 
 C = TypeVar("C", bound=type)
@@ -39,15 +40,16 @@ class Call(Generic[R]):
         return self, reply
 
 
-def message(name: str | None = None, *, version: int = 1, migrate: Migrate | None = None) -> Callable[[C], C]:
+def message(name: str | None = None, *, version: int = 1, migrate: Migrate | None = None, revert: Revert | None = None) -> Callable[[C], C]:
     """Sets the name and version under which a class is sent. By default they are the name of the class, and 1.
 
     Decorate the class: `@message("sold-out", version=2, migrate=from_v1)`. `migrate(version, data)` takes the JSON of an earlier version, and
-    returns that of the current one. During a rollout, a message that is too new for its handler waits.
+    returns that of the current one. During a rollout, a message waits if its handler does not know its version or one of its fields.
+    While it has `revert(data)`, the inverse of `migrate`, it is sent in the version before.
     """
 
     def register(model: C) -> C:
-        _schemas[model] = Schema(name or model.__name__, version, migrate)
+        _schemas[model] = Schema(name or model.__name__, version, migrate, revert)
         return model
 
     return register
@@ -96,23 +98,26 @@ def declared_reply(model: Any) -> Any:
     return None
 
 
-def _content(model: Any, value: object) -> bytes:
-    if isinstance(value, bytes):
-        return b'"data":"%b","encoding":"base64"' % base64.b64encode(value)
+def _json(model: Any, value: object) -> bytes:
     # The idempotency key of a call depends on its bytes.
-    return b'"data":%b' % to_json(sort_sets(value, json.loads(Codec().encode(model, value, is_strict=True))))
+    return to_json(sort_sets(value, json.loads(Codec().encode(model, value, is_strict=True))))
 
 
 def pack(value: object) -> bytes:
-    schema = schema_of(type(value))
-    return b'{"type":%b,"version":%d,%b}' % (to_json(schema.name), schema.version, _content(type(value), value))
+    schema = schema_of(model := type(value))
+    if isinstance(value, bytes):
+        version, data = schema.downgrade(model, bytes(value), is_json=False)
+        content = b'"%b","encoding":"base64"' % base64.b64encode(data)
+    else:
+        version, content = schema.downgrade(model, _json(model, value))
+    return b'{"type":%b,"version":%d,"data":%b}' % (to_json(schema.name), version, content)
 
 
 def pack_reply(value: object, declared: Any) -> bytes:
     """Fails if the caller could not read the value as the `declared` reply, so that the handler commits nothing."""
     if isinstance(value, list | tuple | set | frozenset | dict):
         # A container does not know the types of its elements.
-        body = b'{"data":%b}' % to_json(value) if declared in (None, Any) else b"{%b}" % _content(declared, value)
+        body = b'{"data":%b}' % to_json(value) if declared in (None, Any) else b'{"data":%b}' % _json(declared, value)
     else:
         body = b"" if value is None else pack(value)
     if declared is not None:
@@ -127,7 +132,8 @@ def reply_reader(model: Any, wanted: Any, handler: Callable[..., Any]) -> Callab
 
     def read_as_annotated(body: bytes) -> Any:
         try:
-            return _read_reply(_resolved(inspect.get_annotations(handler).get("return", Any), handler.__module__), body)
+            annotation = (signature := signature_of(handler)).return_annotation
+            return _read_reply(_resolved(Any if annotation is signature.empty else annotation, handler.__module__), body)
         except Exception as error:
             # The call has taken effect, and its caller may not need the reply.
             logger.warning("the reply to %s stays plain JSON (%s); derive that class from Call[Reply]", model.__name__, type(error).__name__)
@@ -143,19 +149,22 @@ def _read_reply(model: Any, body: bytes) -> Any:
 class Envelope:
     def __init__(self, body: bytes) -> None:
         try:
-            fields = json.loads(body)
+            fields = parse(body)
             self.type, self._version = fields.get("type"), int(fields.get("version", 1))
             self._encoding = fields.get("encoding")
             # In TypeScript, a message without fields has no data, and neither has an empty reply.
             data = fields.get("data", {}) if self.type else (fields or {"data": None})["data"]
-            self._data = body_of({self._encoding: data}) if self._encoding else to_json(data)
+            self._data = body_of({self._encoding: data}) if self._encoding else serialize(data)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise FunkError(500, "the message names no type; send it with `entity.send(kind, key, message)`") from error
 
     def open(self, model: Any) -> Any:
         for member in members(model):
             if isinstance(member, type) and (schema := schema_of(member)).name == self.type:
-                return self._load(member, schema.upgrade(self._version, self._data, is_json=not self._encoding))
+                data = schema.upgrade(self._version, self._data, is_json=not self._encoding)
+                if self._encoding or member is bytes:
+                    return self._load(member, data)
+                return _read_named(member, data, self._version == schema.version)
         # Another class may have the same fields, and would be taken for the expected one.
         if self.type and all(member is NoneType or _is_model(member) for member in members(model)):
             raise FunkError(500, f"the reply is a {self.type}, but the caller expects {model}")
@@ -172,6 +181,15 @@ class Envelope:
             if isinstance(member, type) and issubclass(member, bytes | str):
                 return member(data) if issubclass(member, bytes) else member(data.decode())
         return load(model, data)
+
+
+def _read_named(model: type, data: bytes, is_current: bool) -> Any:
+    """An unknown field is an error, because the program would act without it. `migrate` may leave some."""
+    value, stored = read_whole(model, data)
+    if is_current and (unknown := [name for each in stored for name, member in each.unknown.items() if member is not None]):
+        advice = "complete the rollout of the newer program, or raise the message's version if the field was removed"
+        raise FunkError(500, f"the message {schema_of(model).name} has the field `{unknown[0]}`, which this program does not know; {advice}")
+    return value
 
 
 def _is_model(model: Any) -> bool:

@@ -23,6 +23,7 @@ from ._running import TRACE_HEADERS
 from ._session import Session
 from ._steps import newer_version
 from ._tasks import in_thread, logger
+from ._typing import signature_of
 from ._unread import UNREAD, take_next
 from ._wire import EXCUSED, FunkError, unescape
 
@@ -191,7 +192,7 @@ async def _invoke(handler: Handler, if_async: AsyncEntity, if_sync: Entity, argu
 
 @functools.cache
 def _takes_suffix(handler: Callable[..., Any]) -> bool:
-    return len(inspect.signature(handler).parameters) > 1
+    return len(signature_of(handler).parameters) > 1
 
 
 @functools.cache

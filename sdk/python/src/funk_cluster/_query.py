@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypedDict, Unpack, overload
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from . import _running, _wire
-from ._codec import load
+from ._codec import read
 from ._connections import Request
 from ._terms import Term, encode, upper_bound
 from ._wire import FunkError, Steps, T, body_of, escape, exchange, named, query, unescape
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 Derive = Callable[[T], Iterable[Term] | None]
 
 MAX_NAME_BYTES = 64
+MAX_COUNT = 100_000
 MAX_VERSION = 2**32 - 2
 # Each with its parameter. None leaves a bound open, but as a term it is an error: a missing value must not match all entities.
 TERMS = {"equal": "term", "prefix": "prefix"}
@@ -131,14 +132,20 @@ class Index:
         _wire.check_may_block()
         return _wire.run(read_page(self.kind, self, states, conditions))
 
-    async def count(self, *, up_to: int = 10_000, **conditions: Unpack[Conditions]) -> int:
-        """The number of entries in all pages. It stops at `up_to`, which is at most 100,000."""
-        return int((await _wire.arun(_find(self.kind, self, {"count": up_to}, conditions)))["count"])
+    async def count(self, *, up_to: int | None = None, **conditions: Unpack[Conditions]) -> int:
+        """The number of entries in all pages. It stops at `up_to`, which is at most 100,000. Without that, so many raise `QueryError`."""
+        return await _wire.arun(self._count(up_to, conditions))
 
-    def count_sync(self, *, up_to: int = 10_000, **conditions: Unpack[Conditions]) -> int:
+    def count_sync(self, *, up_to: int | None = None, **conditions: Unpack[Conditions]) -> int:
         """Blocks the thread to count the matches. See `count`."""
         _wire.check_may_block()
-        return int(_wire.run(_find(self.kind, self, {"count": up_to}, conditions))["count"])
+        return _wire.run(self._count(up_to, conditions))
+
+    def _count(self, up_to: int | None, conditions: Conditions) -> Steps[int]:
+        count = int((yield from _find(self.kind, self, {"count": MAX_COUNT if up_to is None else up_to}, conditions))["count"])
+        if up_to is None and count >= MAX_COUNT:
+            raise QueryError(400, f"{self} has {MAX_COUNT:,} matches or more; pass `up_to` to stop counting there")
+        return count
 
     def _request(self, value: object, stored: Callable[[], object] | None) -> tuple[str, bytes]:
         """The path and the body that set the terms. If those of the stored value fail too, the index leaves the entity out."""
@@ -200,7 +207,7 @@ def read_page(kind: "Kind", index: Index | None, states: Any, conditions: Condit
     def found(entry: dict[str, str]) -> Found[Any]:
         key, term = unescape(entry["key"]), unquote_to_bytes(entry["term"])
         try:
-            return Found(key, term, load(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None)
+            return Found(key, term, read(states, kind._schema.read(states, body_of(entry))) if entry.keys() & {"text", "base64"} else None)
         except Exception as error:
             return UnreadableFound(key, term, error)
 

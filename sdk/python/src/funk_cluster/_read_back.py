@@ -41,6 +41,36 @@ def _has_only_identity(value: Any) -> bool:
     return not any("__eq__" in vars(base) for base in type(value).__mro__[:-1])
 
 
+def _schemas(schema: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(schema, dict):
+        yield schema
+    for part in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ():
+        yield from _schemas(part)
+
+
+def uninitialised(core_schema: Any) -> frozenset[str]:
+    """The names of the fields with `init=False`, which Pydantic does not read, unless they are excluded on purpose."""
+    schemas = [*_schemas(core_schema)]
+    names = {field.name for schema in schemas if schema.get("type") == "dataclass" for field in dataclasses.fields(schema["cls"]) if not field.init}
+    return frozenset(names - {schema.get("name") for schema in schemas if schema.get("serialization_exclude")})
+
+
+def _lost_fields(written: Any, read: Any, path: str, names: frozenset[str]) -> Iterator[str]:
+    """Looks into equal objects too, because `==` skips the fields with `compare=False`."""
+    if _is_object(written) and _is_object(read):
+        for name, member in _members(written).items():
+            field, theirs = getattr(written, "__dataclass_fields__", {}).get(name), getattr(read, name, None)
+            if field and name in names and not field.init and any(_differences(member, theirs, path, True)):
+                yield f"{path}.{name}"
+            yield from _lost_fields(member, theirs, f"{path}.{name}", names)
+    elif isinstance(written, Mapping) and isinstance(read, Mapping):
+        for pair in zip(written.values(), read.values()):
+            yield from _lost_fields(*pair, f"{path}[*]", names)
+    elif isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
+        for pair in zip(written, read):
+            yield from _lost_fields(*pair, f"{path}[*]", names)
+
+
 def _differences(written: Any, read: Any, path: str, is_strict: bool) -> Iterator[str]:
     if _is_equal(written, read):
         return
@@ -64,14 +94,18 @@ def _differences(written: Any, read: Any, path: str, is_strict: bool) -> Iterato
     elif isinstance(written, float) and not math.isfinite(written):
         if str(written) != str(read) and (is_strict or read is None):
             yield f"{path} ({written}) would read back as {type(read).__name__}"
+    elif isinstance(written, int) and isinstance(read, float):
+        yield problem
     elif is_strict and not (type(written) is type(read) and _has_only_identity(written)):
         yield problem
     for below, member, read_member in pairs:
         yield from _differences(member, read_member, below, is_strict)
 
 
-def check(written: Any, read: Any, is_strict: bool) -> None:
+def check(written: Any, read: Any, is_strict: bool, uninitialised: frozenset[str]) -> None:
     """Unless it `is_strict`, conversions to JSON pass, such as a date to a string. Only the loss of a number or a class fails."""
+    for path in _lost_fields(written, read, "value", uninitialised) if uninitialised else ():
+        raise ValueError(f"{path} has `init=False` and would lose its content, so it is not stored; remove that option, or use a property")
     for problem in _differences(written, read, "value", is_strict):
         raise ValueError(f"{problem}, so it is not stored; declare its type, and give the members of a union a `Literal` field")
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 from ._caller import caller_of
 from ._changes import read_page, readers_of
+from ._json import parse
 from ._kind import Kind
 from ._posted import PATH, Reply
 from ._tasks import in_thread, logger
@@ -21,7 +22,7 @@ async def handle(kinds: Mapping[str, Kind], header: Callable[[str], str], body: 
         if caller_of(header) == "readers":
             declared = [{"name": name, "kinds": names, "state": reader.has_state} for name, (reader, names) in readers.items()]
             return Reply(200, json.dumps({"readers": declared}).encode())
-        posted = json.loads(body)
+        posted = parse(body)
         if posted["reader"] not in readers:
             return Reply(404, b"the program has no such handler of changes")
         reader, _ = readers[posted["reader"]]

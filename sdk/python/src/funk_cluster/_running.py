@@ -1,6 +1,7 @@
 """The request or transaction that the current code runs in, for calls and queries that do not name an entity as their caller."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -10,11 +11,14 @@ if TYPE_CHECKING:
     from ._session import Session
     from ._tries import Try
 
+CAUSE = "funk-cause"
 TRACE_HEADERS = ("traceparent", "tracestate")
 
 # The innermost last. A task may outlive the sessions that it has inherited.
 _sessions: ContextVar[tuple["Session", ...]] = ContextVar("funk_sessions", default=())
 _trace: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("funk_trace", default=())
+# The `funk-cause` of a request without a key. It is emptied at the request's end, because a task may outlive that.
+_cause: ContextVar[list[str]] = ContextVar("funk_cause")
 # The job whose steps this thread calls. It tells a branch in a pool of threads from the helper of an action.
 branch_of: ContextVar["Session | None"] = ContextVar("funk_branch_of", default=None)
 # The try of the step whose action is running.
@@ -24,7 +28,22 @@ step_try: ContextVar["Try | None"] = ContextVar("funk_step_try", default=None)
 def begin_request(session: "Session | None", header: Callable[[str], str]) -> None:
     """Replaces the previous request of a thread or a connection. One without a key has only its trace context."""
     _sessions.set((session,) if session else ())
+    _cause.set([])
     _trace.set(tuple((name, value) for name in TRACE_HEADERS if (value := header(name)) and value.isascii()))
+
+
+@contextmanager
+def caused_by(cause: str) -> Iterator[None]:
+    """Surrounds a request without a key. Its calls take effect once, also if the client repeats it."""
+    _cause.set(causes := [cause] if cause.isascii() else [])
+    try:
+        yield
+    finally:
+        causes.clear()
+
+
+def cause_headers() -> dict[str, str]:
+    return next(({"funk-derive": "true", CAUSE: cause} for cause in _cause.get([]) if cause), {})
 
 
 def begin_transaction(session: "Session") -> None:

@@ -21,6 +21,7 @@ from ._connections import Request
 from ._errors import causes
 from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
+from ._rows import Rows
 from ._schema import Schema
 from ._tasks import in_thread, logger, spawn
 from ._wire import FunkError, Steps, T, batches, body_of, exchange, operation, post, unescape
@@ -126,7 +127,7 @@ class Session:
 
     def _init_transaction(self) -> None:
         """Sets the fields that the tries of a job do not share."""
-        self.codec = Codec()
+        self.codec, self.rows = Codec(), Rows()
         # Fails all uses until a rollback, so that a program that ignores it cannot commit half of its changes.
         self.failure: FunkError | None = None
         # Replaced whenever what was read may be outdated.
@@ -154,7 +155,7 @@ class Session:
         session.caller = caller_of(header)
         session.headers, session.is_safe, session.traceparent = {}, method in SAFE_METHODS, header("traceparent") or None
         session.kind_name, session.attempt = header("funk-kind") or DEFAULT_KIND, int(header("funk-attempt") or 1)
-        session.has_cause = session.caller in ("timer", "message", "call") or bool(method and header("idempotency-key"))
+        session.has_cause = session.caller in ("timer", "message", "call") or method in ("PUT", "DELETE") or bool(method and header("idempotency-key"))
         if session.caller == "timer" and header("funk-planned"):
             session.planned_time = float(header("funk-planned"))
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
@@ -306,6 +307,10 @@ class Session:
     def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
         return self.codec.encode(model, value, row, is_strict=self.kind is not None)
 
+    def each_rows(self, update: Callable[[Rows], None]) -> None:
+        """Tells each transaction that may have read a row of its write."""
+        update(self.rows)
+
     def check_model(self, model: Any) -> None:
         if self.kind:
             self.kind._check_model(model)
@@ -381,6 +386,7 @@ class Session:
 
     def delete(self) -> None:
         self.write("DELETE", "")
+        self.each_rows(lambda rows: rows.forget_below(""))
         self._forget()
         self._stored = None
 
@@ -388,7 +394,7 @@ class Session:
         if how == "rollback":
             self._discard()
             self.failure = None
-        changes, callbacks = self._changes(), self._take_callbacks()
+        changes, callbacks = (yield from self._changes()), self._take_callbacks()
         yield from self._end(self._take_cancellations() + changes if how == "commit" else changes, how)
         self._note_end()
         self._due_callbacks += callbacks
@@ -401,7 +407,7 @@ class Session:
         self._check()
         if is_repeated and not self.is_locked:
             return (yield from self._call([*self._take_cancellations(), last]))[-1]
-        changes, callbacks = self._changes(), self._take_callbacks()
+        changes, callbacks = (yield from self._changes()), self._take_callbacks()
         reply = yield from self._commit_changes([*self._take_cancellations(), *changes, last])
         self._due_callbacks += callbacks
         return reply
@@ -457,7 +463,7 @@ class Session:
 
     def flush(self, *, is_last: bool, may_use_header: bool = False) -> Steps[dict[str, str]]:
         """Hands over the changes before the proxy commits by itself. Returns the response headers that carry them, if any."""
-        changes, callbacks = self._changes(), self._take_callbacks()
+        changes, callbacks = (yield from self._changes()), self._take_callbacks()
         is_pending, self._is_pending, self._is_closed = self._is_pending, False, is_last
         self.has_completed = is_last
         if may_use_header and not callbacks and sum(len(change) + 1 for change in changes) < MAX_CHANGES_HEADER_BYTES:
@@ -514,7 +520,8 @@ class Session:
             data = self.encode(tracked.model, tracked.value, "")
             # First, because the program's functions may raise.
             indexes = self._terms(tracked.value)
-            self._stored = self.schema.write(tracked.model, data)
+            is_current = isinstance(self._stored, bytes) and self.schema.is_current(self._stored)
+            self._stored = self.schema.write(tracked.model, data, may_revert=not is_current)
             for path, body in [("", self._stored), *indexes]:
                 self.write("PUT", path, body)
         elif tracked and self.kind and not self.is_safe:
@@ -546,12 +553,22 @@ class Session:
     def _discard(self) -> None:
         self._writes, self._buffered_bytes, self._callbacks = [], 0, []
         self._stale.clear()
+        self.rows = Rows()
         self._forget()
 
-    def _changes(self) -> list[str]:
+    def _read_for_revert(self) -> Steps[None]:
+        """Only the stored value tells whether one that was set without a read may be reverted."""
+        if self._tracked and self._stored is ... and self.schema.revert:
+            self.is_locked = True
+            [reply] = yield from self._call([operation("GET", "")])
+            self._stored = None if reply["status"] == 404 else body_of(reply)
+
+    def _changes(self) -> Steps[list[str]]:
         """Ends the transaction on this side, and returns what the proxy does not have yet."""
         self._check()
+        yield from self._read_for_revert()
         self.check_stale()
+        self.rows.end()
         self._write_value()
         self._forget()
         return self._take_writes()

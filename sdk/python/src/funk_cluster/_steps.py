@@ -1,16 +1,14 @@
 """The options of a step, and the versions of its result."""
 
 import inspect
-import json
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Unpack
 
-from pydantic_core import to_json
-
 from ._errors import reason_to_give_up
+from ._json import parse, serialize
 from ._limits import Limit
 from ._schema import PREFIX, Migrate
 from ._tasks import logger
@@ -106,7 +104,7 @@ def in_version(version: int, stored: bytes, model: Any, migrate: Migrate | None)
         raise newer_version("a result of the job has", written, version)
     if written == version or not migrate:
         return result
-    return bytes(migrate(written, result)) if model is bytes else to_json(migrate(written, json.loads(result)))
+    return bytes(migrate(written, result)) if model is bytes else serialize(migrate(written, parse(result)))
 
 
 def newer_version(subject: str, found: int, known: int) -> FunkError:

@@ -12,6 +12,7 @@ from typing import Any
 from . import _running, _wire
 from ._connections import Request
 from ._errors import StepTimeout
+from ._rows import Rows
 from ._session import Session
 from ._tasks import cancel_and_abandon, start_thread
 from ._wire import FunkError, Steps, exchange, operation
@@ -43,6 +44,10 @@ class Try(Session):
 
     def reading(self) -> AbstractContextManager[None]:
         return self.job.reading()
+
+    def each_rows(self, update: Callable[[Rows], None]) -> None:
+        update(self.rows)
+        update(self.job.rows)
 
     def own_url(self) -> str:
         self.check_running()
@@ -117,12 +122,14 @@ class Try(Session):
 
     def finish(self, result: str, *, takes_along: bool) -> Steps[dict[str, Any]]:
         """Commits with the operation `result`. With `takes_along`, that includes the open transaction of the job's own code."""
-        job, changes, callbacks = self.job, self._changes(), self._take_callbacks()
+        job, changes, callbacks = self.job, (yield from self._changes()), self._take_callbacks()
         self.has_ended = True
+        if takes_along:
+            yield from job._read_for_revert()
         # Changes that follow from a read must stay in the transaction that has made that read.
         committer = job if takes_along and job.is_locked and not self.is_locked else self
         if takes_along and (committer is job or not job.is_locked):
-            changes += job._changes()
+            changes += yield from job._changes()
             callbacks += job._take_callbacks()
             job.is_used_without_context = False
         reply = yield from committer._commit_changes([*changes, result])

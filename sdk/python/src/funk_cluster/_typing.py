@@ -3,6 +3,8 @@
 A decorated handler accepts any arguments, because the exact signature would forbid a second decorator for another message or kind.
 """
 
+import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from enum import Enum
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeAlias, overload
@@ -28,6 +30,15 @@ Async_co = TypeVar("Async_co", covariant=True)
 Sync_co = TypeVar("Sync_co", covariant=True)
 A = TypeVar("A", bound=Awaitable[object])
 P = ParamSpec("P")
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """From Python 3.14, an annotation without quotes may name a class that is defined later, or only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 class Dataclass(Protocol):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ._entity import AsyncEntity, Entity
+from ._exceptions import async_discarding, discarding
 from ._kind import Kind
 from ._response import current_request, session_of
 from ._routes import DECLARATION, Declaration
@@ -22,10 +23,12 @@ def with_entity(kind: Kind, declaration: Declaration, view: Callable[..., Any]) 
         return session_of(request, kind, parameters[declaration.parameter])
 
     def sync_view(*arguments: Any, **named: Any) -> Any:
-        return view(Entity(session(named)), *arguments, **named)
+        with discarding(own := session(named)):
+            return view(Entity(own), *arguments, **named)
 
     async def async_view(*arguments: Any, **named: Any) -> Any:
-        return await view(AsyncEntity(session(named)), *arguments, **named)
+        async with async_discarding(own := session(named)):
+            return await view(AsyncEntity(own), *arguments, **named)
 
     wrapper = functools.wraps(view)(async_view if inspect.iscoroutinefunction(view) else sync_view)
     setattr(wrapper, DECLARATION, declaration)

@@ -9,6 +9,7 @@ from . import _own_proxy, _posted, _readers, _running
 from ._caller import Refused
 from ._collections import LogEnded
 from ._entity import AsyncEntity, Entity
+from ._exceptions import watch_frameworks
 from ._kind import Kind, by_name
 from ._response import SESSION, Response, current_request, session_of, writes_head
 from ._session import Session
@@ -43,6 +44,7 @@ class FunkMiddleware:
         self.app = app
         """The application that it wraps."""
         self._kinds = by_name(kinds)
+        watch_frameworks()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         # A mounted application may have this middleware too.
@@ -67,7 +69,8 @@ class FunkMiddleware:
                 return
             if routes := _posted.declared_routes(scope.get("app", self.app), path, header):
                 return await _reply(routes, send)
-            return await self.app(scope, receive, send)
+            with _running.caused_by(header(_running.CAUSE)):
+                return await self.app(scope, receive, send)
         session.loop = asyncio.get_running_loop()
         try:
             if scope["type"] == "websocket":

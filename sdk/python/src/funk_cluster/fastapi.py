@@ -23,6 +23,7 @@ from ._calls import CallError
 from ._codec import load
 from ._collections import LogEnded, LogTrimmed
 from ._endpoints import dependants, parameters
+from ._exceptions import async_discarding
 from ._keys import advice, canonical, is_spelling_of
 from ._kind import Kind, by_name
 from ._messages import look_alikes
@@ -111,11 +112,8 @@ async def _session(connection: HTTPConnection) -> AsyncIterator[Session]:
             pool.total_tokens -= 1
 
     session.runner = lambda steps: asyncio.run_coroutine_threadsafe(run_for_thread(steps), loop).result()
-    try:
+    async with async_discarding(session):
         yield session
-    except Exception:
-        await session.arun(session.abandon())
-        raise
 
 
 async def _sync_entity(session: Annotated[Session, Depends(_session)]) -> _entity.Entity:

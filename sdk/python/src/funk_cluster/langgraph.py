@@ -16,7 +16,6 @@ import base64
 import hashlib
 import json
 import secrets
-import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any, Self
@@ -34,7 +33,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from ._collections import BaseMap
+from ._collections import ALL, BaseMap
 from ._entity import AsyncEntity, AsyncSnapshot, Entity, Snapshot
 from ._session import Handle
 from ._wire import FunkError, Steps, T, escape, unescape
@@ -49,7 +48,6 @@ ROW_OVERHEAD_BYTES = 128
 # A batch reads about 16 MiB.
 CHUNKS_PER_READ = 256
 CHECKPOINTS_PER_READ = 100
-ALL = sys.maxsize
 
 Configs = list[RunnableConfig]
 

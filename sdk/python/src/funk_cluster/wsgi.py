@@ -9,6 +9,7 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from . import _own_proxy, _posted, _readers, _running
 from ._caller import Refused
 from ._entity import Entity
+from ._exceptions import watch_frameworks
 from ._kind import Kind, by_name
 from ._response import SESSION, Response, current_request, session_of, writes_head
 from ._session import Session
@@ -34,6 +35,7 @@ class FunkMiddleware:
         self.app = app
         """The application that it wraps."""
         self._kinds = by_name(kinds)
+        watch_frameworks()
         if self._kinds:
             # Only the main thread can do that.
             Shutdown.watch()
@@ -55,11 +57,21 @@ class FunkMiddleware:
         if session is None:
             if _readers.is_posted(path, header):
                 return _reply(spawn(_readers.handle(self._kinds, header, _read_body(environ))).result(), start_response)
-            routes = _posted.declared_routes(self.app, path, header)
-            return _reply(routes, start_response) if routes else self.app(environ, start_response)
+            if routes := _posted.declared_routes(self.app, path, header):
+                return _reply(routes, start_response)
+            cause = header(_running.CAUSE)
+            return self._respond_without_key(cause, environ, start_response) if cause else self.app(environ, start_response)
         if _posted.is_posted(session, path):
             return _reply(spawn(_handle(session, header, _read_body(environ))).result(), start_response)
         return self._respond(session, environ, start_response)
+
+    def _respond_without_key(self, cause: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
+        with _running.caused_by(cause), ExitStack() as cleanup:
+            body = self.app(environ, start_response)
+            cleanup.callback(getattr(body, "close", lambda: None))
+            # `yield from` would close the body a second time.
+            for chunk in body:  # noqa: UP028
+                yield chunk
 
     def _respond(self, session: Session, environ: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
         heads: list[tuple[str, list[tuple[str, str]]]] = []

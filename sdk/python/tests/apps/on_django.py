@@ -27,6 +27,10 @@ def find(request: HttpRequest) -> HttpResponseBase:
     return JsonResponse(page.keys(), safe=False)
 
 
+def pay(request: HttpRequest) -> HttpResponseBase:
+    return JsonResponse(payments.wallets.call_sync(request.GET["wallet"], payments.Pay(100)), safe=False)
+
+
 @payments.wallets.view("id", state="inline")
 def deposit(wallet: Entity[int], request: HttpRequest, id: int) -> HttpResponseBase:
     return JsonResponse(payments.deposit(wallet), safe=False)
@@ -38,7 +42,7 @@ table.configure_django(
     SECURE_SSL_REDIRECT=True,
     SECURE_REDIRECT_EXEMPT=["^(url|inline)/"],
 )
-table.urlpatterns.extend([path("<route>/<key>/<name>", act), path("tickets", find), path("wallets/", include([path("<int:id>", deposit)]))])
+table.urlpatterns.extend([path("<route>/<key>/<name>", act), path("tickets", find), path("pay", pay), path("wallets/", include([path("<int:id>", deposit)]))])
 site = FunkMiddleware(get_wsgi_application(), kinds.KINDS)
 
 

@@ -161,6 +161,11 @@ async def keyless(key: str) -> None:
     await kinds.stock.call(key, kinds.Ping())
 
 
+@api.post("/pay")
+async def pay(wallet: str) -> int:
+    return await payments.wallets.call(wallet, payments.Pay(100))
+
+
 @api.post("/inbox")
 @api.post("/{route}/{key}/alias_of_inbox")
 async def inbox(entity: AsyncEntity, message: Annotated[Counter, Message(Counter)]) -> None:

@@ -20,6 +20,11 @@ def find() -> list[str]:
     return processes.by_price.find_sync(prefix=(request.args["owner"],), cursor=request.args.get("cursor")).keys()
 
 
+@flask.post("/pay")
+def pay() -> str:
+    return str(payments.wallets.call_sync(request.args["wallet"], payments.Pay(100)))
+
+
 @flask.post("/wallets/<int:id>")
 @payments.wallets.view("id", state="inline")
 def deposit(wallet: Entity[int], id: int) -> list[int]:

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import gzip
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from django.conf import settings
@@ -11,6 +12,7 @@ from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
 from funk_cluster import Entity, asgi, wsgi
 
 Whole = tuple[int, list[tuple[str, str]], bytes]
@@ -24,6 +26,11 @@ REWRITES: dict[str, Callable[[int, bytes], Whole]] = {
     "errors": lambda status, body: (200, [], body),
 }
 DJANGO_MIDDLEWARE = {"compression": ["django.middleware.gzip.GZipMiddleware"], "etag": ["django.middleware.http.ConditionalGetMiddleware"]}
+DJANGO_MIDDLEWARE["errors"] = [f"{__name__}.ErrorHandler"]
+
+
+class Handled(Exception):
+    """An error handler of the framework turns it into a success."""
 
 
 def act(entity: Entity, action: str) -> str:
@@ -35,8 +42,15 @@ def act(entity: Entity, action: str) -> str:
     entity.set(count)
     if action == "fail":
         raise RuntimeError("deliberate")
+    if action == "handled":
+        raise Handled
     # Long enough to be compressed.
     return "1" * 1000
+
+
+class ErrorHandler(MiddlewareMixin):  # type: ignore[misc]
+    def process_exception(self, request: Any, error: Exception) -> Any:
+        return HttpResponse() if isinstance(error, Handled) else None
 
 
 def django_view(request: Any, rest: str) -> Any:
@@ -88,6 +102,7 @@ def fastapi(middleware: str, order: str) -> Any:
     from funk_cluster.fastapi import Entity, install
 
     app = FastAPI()
+    app.add_exception_handler(Handled, lambda *_: Response())
 
     @app.get("/table/{rest:path}")
     def view(entity: Entity, rest: str) -> Response:
@@ -117,10 +132,30 @@ def fastapi(middleware: str, order: str) -> Any:
     return app
 
 
+def starlette() -> Any:
+    from starlette.applications import Starlette
+    from starlette.responses import Response
+    from starlette.routing import Route
+
+    def view(request: Any) -> Response:
+        return Response(act(asgi.sync_entity(request.scope), request.path_params["rest"].rpartition("/")[2]))
+
+    handlers: dict[Any, Any] = {Handled: lambda *_: Response()}
+    app = Starlette(routes=[Route("/table/{rest:path}", view)], exception_handlers=handlers)
+
+    async def without_raising(scope: Any, receive: Any, send: Any) -> None:
+        # Starlette raises the exception again after its response.
+        with suppress(RuntimeError):
+            await app(scope, receive, send)
+
+    return without_raising
+
+
 def flask() -> Any:
     from flask import Flask, request
 
     app = Flask(__name__)
+    app.register_error_handler(Handled, lambda _: "")
     app.get("/table/<path:rest>")(lambda rest: act(wsgi.entity(request.environ), rest.rpartition("/")[2]))
     return app
 
@@ -130,9 +165,10 @@ def row(framework: str, middleware: str, order: str) -> Any:
     """`order` is the place of the middleware, seen from the SDK's."""
     if framework == "fastapi":
         return fastapi(middleware, order)
-    sdk: Any = asgi if framework == "django-asgi" else wsgi
+    sdk: Any = asgi if framework in ("starlette", "django-asgi") else wsgi
     around = around_asgi if sdk is asgi else around_wsgi
-    app = flask() if framework == "flask" else django(middleware, get_asgi_application if sdk is asgi else get_wsgi_application)
+    build = {"flask": flask, "starlette": starlette}.get(framework)
+    app = build() if build else django(middleware, get_asgi_application if sdk is asgi else get_wsgi_application)
     return around(sdk.FunkMiddleware(app), middleware) if order == "outside" else sdk.FunkMiddleware(around(app, middleware))
 
 
