@@ -12,7 +12,7 @@ use funk::internal::extension::Worked;
 use funk::transport::BoxFuture;
 use funk::{Cluster, Metadata};
 use http::request::Parts;
-use http::{Request, Response};
+use http::{Method, Request, Response};
 use http_body::Body as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tower::{Layer, Service};
@@ -68,7 +68,7 @@ pub struct ShardLayer {
     name: Arc<str>,
     deadline: Duration,
     queue_timeout: Option<Duration>,
-    identify: Option<Arc<Identify>>,
+    identify: Option<Identification>,
     follow: Option<Arc<Follow>>,
     tries_next_owner: bool,
     manages_streams: bool,
@@ -169,9 +169,13 @@ impl ShardLayer {
         self.key.may_be_secret()
     }
 
-    /// Gives each request an identity, and repeats it on a new owner whatever its method.
-    pub fn identify(mut self, identify: Arc<Identify>) -> Self {
-        self.identify = Some(identify);
+    /// Gives an identity to each request with such a method, and repeats it on a new owner.
+    pub fn identify(
+        mut self,
+        identify: Arc<Identify>,
+        needs_identity: fn(&Method) -> bool,
+    ) -> Self {
+        self.identify = Some((identify, needs_identity));
         self
     }
 
@@ -271,13 +275,16 @@ impl Sharded {
     }
 }
 
+/// What gives identities, and the methods that need one.
+type Identification = (Arc<Identify>, fn(&Method) -> bool);
+
 pub(crate) struct Shared {
     pub(crate) cluster: Cluster,
     application: Arc<dyn Application>,
     key: Arc<dyn Key>,
     pub(crate) name: Arc<str>,
     deadline: Duration,
-    identify: Option<Arc<Identify>>,
+    identify: Option<Identification>,
     follow: Option<Arc<Follow>>,
     pub(crate) exchanges: Arc<Exchanges>,
     pub(crate) streams: Arc<Streams>,
@@ -335,7 +342,9 @@ impl Shared {
 
     async fn serve(&self, head: &mut Parts, mut body: Body, chosen: Chosen) -> Response<Body> {
         let (flavor, interim) = (Flavor::of(&head.headers), chosen.interim.as_ref());
-        let identify = self.identify.as_ref().filter(|_| chosen.key.is_some());
+        let identify = self.identify.as_ref();
+        let identify = identify
+            .filter(|(_, needs_identity)| chosen.key.is_some() && needs_identity(&head.method));
         let max = if identify.is_some() {
             MAX_TIMEOUT
         } else {
@@ -351,7 +360,7 @@ impl Shared {
                 expiry.limit(answer).await.ok_or(Failure::Late)
             }
             Some(key) => {
-                let _call = identify.map(|identify| {
+                let _call = identify.map(|(identify, _)| {
                     let (identity, call) = identify(&key, expiry.timeout);
                     head.headers.insert(CALL, identity);
                     call
@@ -375,7 +384,7 @@ impl Shared {
         interim: Option<&Interim>,
         mut expiry: Expiry,
     ) -> Result<Response<Body>, Failure> {
-        let mut was_begun = false;
+        let (mut was_begun, has_identity) = (false, head.headers.contains_key(CALL));
         if !is_upgrade(head) {
             // The application sees the same request, whichever node received it.
             remove_hops(&mut head.headers);
@@ -393,7 +402,7 @@ impl Shared {
         // Boxed, because this future is far larger than that of a request that is handled locally.
         let mut answer = Box::pin(forward(self, key, request, expiry, &mut was_begun)).await;
         if was_begun {
-            answer = answer.and_then(|response| mark_repeated(response, self.identify.is_some()));
+            answer = answer.and_then(|response| mark_repeated(response, has_identity));
         }
         answer.map_err(|failure| match failure {
             // Not by the next owner, but perhaps by an earlier one.

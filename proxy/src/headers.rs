@@ -15,6 +15,9 @@ const MAX_EXPLAINED_NAMES: usize = 32;
 /// Request header: `client`, or what the proxy itself posts: `timer`, `message`, `job`, `call` or `hook`.
 pub(crate) const CALLER: HeaderName = HeaderName::from_static("funk-caller");
 
+/// Request header: names the cause of calls. The program gets it with a request without a key, and the target's proxy with a call.
+pub(crate) const CAUSE: HeaderName = HeaderName::from_static("funk-cause");
+
 /// Request header: the kind of the entity, unless that is `proxy`.
 pub(crate) const KIND: HeaderName = HeaderName::from_static("funk-kind");
 
@@ -25,6 +28,7 @@ const RESERVED: &[&str] = &[
     "attempt",
     "call",
     "caller",
+    "cause",
     "changes",
     "cursor",
     "derive",
@@ -50,6 +54,7 @@ const RESERVED: &[&str] = &[
     "part",
     "planned",
     "rejected",
+    "repeated",
     "replay",
     "shard",
     "state",

@@ -10,6 +10,8 @@ use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
 use funk_http::internal::proxy::{Holding, Limiter};
 use funk_http::{ShardLayer, Sharded};
+use funk_state::internal::blob::identify;
+use http::Method;
 use tokio::net::TcpListener;
 
 use crate::error::StartError;
@@ -204,7 +206,9 @@ impl Proxy {
 }
 
 pub(crate) fn layer(cluster: &Cluster) -> ShardLayer {
-    ShardLayer::new(cluster.clone(), no_key)
+    // Rule E6b. A gateway cannot know whether the owner has state, and one without ignores the identity.
+    let is_put_or_delete = |method: &Method| matches!(*method, Method::PUT | Method::DELETE);
+    identify(ShardLayer::new(cluster.clone(), no_key), is_put_or_delete)
         .try_next_owner()
         .hold_requests(Holding::Always)
         .manage_streams()

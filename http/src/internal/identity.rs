@@ -13,6 +13,9 @@ pub use crate::message::outcome::{error_response, is_grpc};
 /// Request header between nodes: the identity. It is removed from the requests of clients.
 pub const CALL: HeaderName = HeaderName::from_static("funk-call");
 
+/// Request header between nodes: an earlier attempt may have been executed. Only requests with an unsafe method have it.
+pub const REPEATED: HeaderName = HeaderName::from_static("funk-repeated");
+
 /// Takes a request's key and timeout. Returns the value of [`CALL`], and what to keep until the response begins.
 pub type Identify = dyn Fn(&[u8], Duration) -> (HeaderValue, Box<dyn Send>) + Send + Sync;
 

@@ -16,6 +16,7 @@ use crate::owner::shard::Shard;
 
 pub use crate::message::grpc::Flavor;
 pub use crate::message::outcome::{Failure, error_response, is_grpc};
+pub use crate::message::web_status::WebStatus;
 pub use crate::overload::{LimitedRequest, Limiter, LockWait, Probe, Ticket};
 pub use crate::owner::application::{Application, Lent};
 pub use crate::owner::shard::Holding;

@@ -4,3 +4,4 @@ pub(crate) mod body;
 pub(crate) mod grpc;
 pub(crate) mod outcome;
 pub(crate) mod trace;
+pub(crate) mod web_status;

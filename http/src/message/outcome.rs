@@ -6,7 +6,7 @@ use funk::{CallError, Epoch, NodeId, ShardId};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use crate::internal::identity::CALL;
+use crate::internal::identity::{CALL, REPEATED};
 use crate::message::body::{Body, boxed, empty};
 use crate::message::grpc;
 pub use crate::message::grpc::is_grpc;
@@ -33,7 +33,7 @@ fn has_own_header(headers: &HeaderMap) -> bool {
 /// Removes the headers that only this layer may set.
 pub(crate) fn remove_own_headers(headers: &mut HeaderMap) {
     if has_own_header(headers) {
-        for name in [OWNER, SHARD, EPOCH, EXECUTED, CALL] {
+        for name in [OWNER, SHARD, EPOCH, EXECUTED, CALL, REPEATED] {
             headers.remove(name);
         }
     }

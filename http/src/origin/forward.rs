@@ -9,12 +9,12 @@ use funk::transport::Stream;
 use funk::{Answer, CallError, Cluster, Metadata, NodeId};
 use http::header::UPGRADE;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, Method, Request, Response, Version};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use crate::internal::identity::CALL;
+use crate::internal::identity::{CALL, REPEATED};
 use crate::layer::Shared;
 use crate::message::body::{Body, Buffered, boxed, empty};
 use crate::message::outcome::{Failure, is_grpc, sign};
@@ -130,7 +130,9 @@ pub(crate) async fn forward(
     let id = forward.exchange.id;
     // Buffered bodies count against the limit until their requests complete.
     let mut _permit = None;
-    let (outer, message, content) = if is_upgrade(head) {
+    // The body, for as long as the request may have to be marked as repeated.
+    let mut unmarked = None;
+    let (outer, mut message, content) = if is_upgrade(head) {
         let (content, whole) = (RequestContent::Upgrade, Buffered::default());
         let message = write_request(head, &whole, content, id);
         let mut request = Request::from_parts(take(head), body);
@@ -151,7 +153,9 @@ pub(crate) async fn forward(
                 (Buffered::default(), RequestContent::Streamed)
             }
         };
-        (None, write_request(head, &whole, content, id), content)
+        let message = write_request(head, &whole, content, id);
+        unmarked = (is_idempotent && !is_safe).then_some(whole);
+        (None, message, content)
     };
     forward.accepts.declining = shared.tries_next_owner && content == RequestContent::Buffered;
     let is_repeatable = is_idempotent && content == RequestContent::Buffered;
@@ -169,6 +173,11 @@ pub(crate) async fn forward(
     };
     let mut backoff = DECLINED_BACKOFF;
     loop {
+        if let Some(whole) = unmarked.take_if(|_| *was_begun) {
+            head.headers
+                .insert(REPEATED, HeaderValue::from_static("true"));
+            message = write_request(head, &whole, content, id);
+        }
         // The call's own retries are quicker, but hide that an attempt may have been executed. So they are used only if that
         // does not matter, or is known already.
         let call_retries = is_repeatable && !has_identity && (is_safe || *was_begun);

@@ -12,11 +12,11 @@ use funk_http::internal::identity::boxed;
 use funk_http::internal::proxy::{HasKind, error_response};
 use funk_http::{Body, EXECUTED, Shard};
 use funk_state::Entities;
-use funk_state::internal::blob::{BlobRef, DerivedCall, KindName};
+use funk_state::internal::blob::{BlobRef, DerivedCall, KindName, Provenance};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use percent_encoding::{percent_decode_str, percent_encode};
 use tokio::sync::mpsc;
 
@@ -27,7 +27,7 @@ use super::reply::Reply;
 use super::request::{Locking, Program};
 use super::trace::Trace;
 use super::urls::{self, Call};
-use crate::headers::KIND;
+use crate::headers::{CAUSE, KIND};
 use crate::reserved::HANDLERS;
 use crate::routing::kinds;
 use crate::upstream::extensions::FromProxy;
@@ -68,40 +68,60 @@ impl Program {
             let random = format!("{:032x}", urls::new_token());
             random.try_into().expect("digits are valid in a header")
         });
-        let request = Request::post(HANDLERS)
-            .header(IDEMPOTENCY_KEY, idempotency_key)
-            .header(CONTENT_LENGTH, body.len())
-            .extension(HasKind);
-        let (mut head, ()) = request.body(()).expect("it is valid").into_parts();
-        kinds::add_header(&mut head.headers, &kind);
-        let (mut _waits, mut derived) = (None, None);
+        let mut carried = HeaderMap::new();
+        carried.insert(IDEMPOTENCY_KEY, idempotency_key);
+        carried.insert(CONTENT_LENGTH, body.len().into());
+        kinds::add_header(&mut carried, &kind);
+        let (mut _waits, mut cause) = (None, None);
         if let Some(session) = session {
             let step = headers
                 .get(STEP)
                 .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
             let calling = Operation::Calling(kind.clone(), key.clone(), step);
             let reply = urls::call(&session, calling).await;
-            if let Reply::Calling(caller, trace, waits, cause) = reply.ok_or_else(Fault::gone)?? {
+            if let Reply::Calling(caller, trace, waits, own) = reply.ok_or_else(Fault::gone)?? {
                 let held = waits.is_some().then(|| held(&caller));
-                head.headers.extend(held.map(|held| (HELD, held)));
-                trace.add_to(&mut head.headers);
-                _waits = waits;
-                derived = cause
-                    .filter(|_| derives)
-                    .and_then(|cause| cause.next_call(kind.as_str(), &key, &body));
+                carried.extend(held.map(|held| (HELD, held)));
+                trace.add_to(&mut carried);
+                (_waits, cause) = (waits, own);
             }
         } else {
-            Trace::of(headers).add_to(&mut head.headers);
+            Trace::of(headers).add_to(&mut carried);
         }
-        if let Some(call) = &derived {
-            let value = HeaderValue::from_maybe_shared(call.idempotency_key());
-            head.headers
-                .insert(IDEMPOTENCY_KEY, value.expect("it is visible ASCII"));
+        if let Some(name) = headers.get(CAUSE).filter(|_| cause.is_none()) {
+            cause = self.route_causes.find(name)?;
         }
-        let routed = self.routed.get().and_then(std::sync::Weak::upgrade);
-        let routed = routed.ok_or_else(Fault::not_owner)?;
-        let body = boxed(Full::new(Bytes::from(body)));
-        let response = routed.call(key, &mut head, body, self.lock_timeout).await;
+        let body = Bytes::from(body);
+        let mut derived = cause
+            .clone()
+            .filter(|_| derives)
+            .and_then(|cause| cause.next_call(kind.as_str(), &key, &message_type(&body), &body));
+        let response = loop {
+            let provenance = match &derived {
+                Some(call) => {
+                    let value = HeaderValue::from_maybe_shared(call.idempotency_key());
+                    carried.insert(IDEMPOTENCY_KEY, value.expect("it is visible ASCII"));
+                    call.provenance()
+                }
+                None => cause.as_ref().and_then(|cause| cause.provenance()),
+            };
+            carried.extend(provenance.map(|provenance| (CAUSE, provenance.to_header())));
+            let response = self.send_call(&key, carried.clone(), &body).await?;
+            let is_refused = response.status() == StatusCode::UNPROCESSABLE_ENTITY
+                && response.headers().contains_key(EXECUTED);
+            let Some(call) = derived.as_mut().filter(|_| is_refused) else {
+                break response;
+            };
+            let (head, text) = response.into_parts();
+            let text = text
+                .collect()
+                .await
+                .map_err(|_| Fault::interrupted())?
+                .to_bytes();
+            if !call.change_ordinal(&String::from_utf8_lossy(&text)).await {
+                break Response::from_parts(head, boxed(Full::new(text)));
+            }
+        };
         let (head, body) = response.into_parts();
         let mut response = AxumResponse::new(axum::body::Body::new(body));
         *response.status_mut() = head.status;
@@ -115,6 +135,23 @@ impl Program {
             derived.into_iter().for_each(DerivedCall::answered);
         }
         Ok(response)
+    }
+
+    async fn send_call(
+        &self,
+        key: &Bytes,
+        headers: HeaderMap,
+        body: &Bytes,
+    ) -> Result<Response<Body>, Fault> {
+        let request = Request::post(HANDLERS).extension(HasKind);
+        let (mut head, ()) = request.body(()).expect("it is valid").into_parts();
+        head.headers = headers;
+        let routed = self.routed.get().and_then(std::sync::Weak::upgrade);
+        let routed = routed.ok_or_else(Fault::not_owner)?;
+        let body = boxed(Full::new(body.clone()));
+        Ok(routed
+            .call(key.clone(), &mut head, body, self.lock_timeout)
+            .await)
     }
 
     /// On the owner.
@@ -132,6 +169,10 @@ impl Program {
             return Fault::invalid("the kind of the call").response(false, true);
         };
         let caller = request.headers_mut().remove(HELD);
+        let provenance = request.headers_mut().remove(CAUSE);
+        if let Some(provenance) = provenance.as_ref().and_then(Provenance::from_header) {
+            request.extensions_mut().insert(provenance);
+        }
         let entity = BlobRef::new(entities, &shard).with_kind(kind.clone());
         let cycle = async {
             match caller.as_ref().and_then(parse_held) {
@@ -157,6 +198,17 @@ impl Program {
             None => response.await,
         }
     }
+}
+
+/// The field `type` of a JSON object, as the SDKs send it. All other messages count as one type.
+fn message_type(body: &[u8]) -> String {
+    #[derive(Default, serde::Deserialize)]
+    struct Envelope {
+        r#type: String,
+    }
+    serde_json::from_slice::<Envelope>(body)
+        .unwrap_or_default()
+        .r#type
 }
 
 fn held(entity: &BlobRef) -> HeaderValue {

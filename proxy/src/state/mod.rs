@@ -64,11 +64,13 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::upstream::extensions::SendOnce;
 use clap::Args;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster};
 use funk_config::internal::seconds;
-use funk_http::internal::proxy::{Application, Lent, Limiter};
+use funk_http::internal::identity::{CALL, REPEATED};
+use funk_http::internal::proxy::{Application, Failure, Lent, Limiter, is_grpc};
 use funk_http::{Body, ShardLayer};
 use funk_state::Entities;
 use funk_state::internal::blob::{BlobRef, Uploads, redacted};
@@ -173,7 +175,7 @@ pub(crate) struct StateArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), requires = "state")]
     key_concurrency: Option<u16>,
     /// Request headers that identify a caller: a repeat with an Idempotency-Key gets the recorded response only if they are equal
-    /// [default: authorization,cookie,x-api-key]
+    /// [default: all, except those that are known to change in a retry]
     #[arg(
         long,
         value_name = "NAME,...",
@@ -181,6 +183,9 @@ pub(crate) struct StateArgs {
         requires = "state"
     )]
     credential_headers: Vec<HeaderName>,
+    /// Without --state: send a POST with an Idempotency-Key again if its outcome is unknown. For a program that recognises the key itself
+    #[arg(long, conflicts_with = "state")]
+    program_deduplicates: bool,
     /// If the cluster is new and its store is empty, serve no state until `funk state restore` has run
     #[arg(long, requires = "state")]
     await_restore: bool,
@@ -226,6 +231,7 @@ pub(crate) struct State {
     upstream: Upstream,
     routes: Arc<Routes>,
     mode: Mode,
+    program_deduplicates: bool,
 }
 
 #[derive(Clone)]
@@ -260,6 +266,7 @@ impl State {
                     upstream,
                     routes,
                     mode,
+                    program_deduplicates: arguments.program_deduplicates,
                 },
                 None,
             ));
@@ -317,6 +324,7 @@ impl State {
             routes: routes.clone(),
             socket_guards: Arc::default(),
             routed: std::sync::OnceLock::new(),
+            route_causes: causes::RouteCauses::default(),
             lock_timeout: arguments.lock_timeout,
         });
         let [timers, messages, jobs] = [(); 3].map(|()| program.clone());
@@ -354,6 +362,7 @@ impl State {
                 upstream,
                 routes,
                 mode,
+                program_deduplicates: false,
             },
             Some(listener),
         ))
@@ -363,6 +372,16 @@ impl State {
         match &self.mode {
             Mode::Durable(durable) => durable.entities.install(builder),
             _ => builder,
+        }
+    }
+
+    /// Rule E6b: whether a request that may have taken effect can be handled once more.
+    fn may_run_again(&self, request: &Lent<'_>) -> bool {
+        let method = &request.head.method;
+        match self.mode {
+            // With a key it has a receipt.
+            Mode::Durable(_) => method.is_safe() || request.shard.is_some(),
+            _ => method.is_idempotent() || self.program_deduplicates,
         }
     }
 
@@ -457,11 +476,28 @@ impl Application for State {
             Ok(kind) => kind.unwrap_or_default(),
             Err(rejection) => return Box::pin(std::future::ready(*rejection)),
         };
+        if !self.may_run_again(&request) {
+            if request.head.headers.contains_key(REPEATED) {
+                let reason = "the request's first owner was lost, and it may have run there";
+                let response =
+                    Failure::Lost(reason.to_owned()).response(is_grpc(&request.head.headers));
+                return Box::pin(std::future::ready(response));
+            }
+            request.head.extensions.insert(SendOnce);
+        }
+        let identity = request.head.headers.get(CALL).cloned();
         // The node that received the request may be of a release that does not know all these headers.
         self.upstream.client.filter.apply(&mut request.head.headers);
         kinds::add_header(&mut request.head.headers, &kind);
         match (&self.mode, request.shard) {
+            (Mode::Durable(durable), None) => {
+                Box::pin(durable.program.forward_keyless(&durable.entities, request))
+            }
             (Mode::Durable(durable), Some(shard)) => {
+                request
+                    .head
+                    .headers
+                    .extend(identity.map(|identity| (CALL, identity)));
                 let (program, entities) = (&durable.program, &durable.entities);
                 let run = move |request| {
                     program

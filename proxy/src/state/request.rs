@@ -7,13 +7,13 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk_http::internal::identity::{Buffering, at_once, boxed, either};
-use funk_http::internal::proxy::{Interim, TryNextOwner, is_grpc, with_duplicate};
+use funk_http::internal::identity::{Buffering, CALL, at_once, boxed, either};
+use funk_http::internal::proxy::{Interim, Lent, TryNextOwner, WebStatus, is_grpc, with_duplicate};
 use funk_http::{Body, BoxError, EXECUTED, Shard, WHOLE_BYTES};
 use funk_state::Entities;
 use funk_state::internal::blob::{
     self, Admission, Admitted, BlobRef, Gathered, IdempotencyKey, KindName, Upload, Uploads,
-    await_fingerprint,
+    await_fingerprint, hash_body,
 };
 use futures_util::stream::try_unfold;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
 
+use super::causes::RouteCauses;
 use super::closing::SocketGuards;
 use super::detached::detached;
 use super::fault::Fault;
@@ -31,11 +32,11 @@ use super::slots::{Slot, Slots, slot_key};
 use super::trace::Trace;
 use super::urls::{self, Call, PROXY_TOKEN, Urls};
 use super::{CHANGES, STATE, VALUE};
-use crate::headers::CALLER;
+use crate::headers::{CALLER, CAUSE};
 use crate::reserved::HANDLERS;
 use crate::routing::{Delivery, Routed, Routes, kinds};
-use crate::upstream::Upstream;
 use crate::upstream::extensions::{Begun, StateLifetime};
+use crate::upstream::{Guard, Upstream};
 
 /// How long a response of unknown length may take to end before it counts as a stream.
 const BODY_END_TIMEOUT: Duration = Duration::from_millis(250);
@@ -56,6 +57,7 @@ pub(super) struct Program {
     pub(super) socket_guards: Arc<SocketGuards>,
     /// For calls. Weak, because it holds this.
     pub(super) routed: OnceLock<Weak<Routed>>,
+    pub(super) route_causes: RouteCauses,
     pub(super) lock_timeout: Duration,
 }
 
@@ -94,6 +96,7 @@ impl Program {
     ) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
         let (mut body, is_grpc) = (at_once(body), is_grpc(&parts.headers));
+        let body_hash = hash_body(&parts, &mut body);
         let upload = body
             .as_mut()
             .err()
@@ -101,7 +104,10 @@ impl Program {
         if let Some(upload) = &upload {
             await_fingerprint(&parts, upload).await;
         }
-        let idempotency_key = IdempotencyKey::of(entities, &parts, &body, upload.as_ref());
+        let idempotency_key =
+            IdempotencyKey::of(entities, &parts, &body, upload.as_ref(), body_hash);
+        let identity = parts.headers.remove(CALL);
+        let identity = identity.as_ref().and_then(IdempotencyKey::of_identity);
         let is_repeatable = parts.method.is_idempotent() || idempotency_key.is_some();
         if let Some(upload) = upload {
             // A body without a length may be a two-way stream, so it is awaited only when it would block its key.
@@ -117,9 +123,10 @@ impl Program {
         if !is_repeatable && let Err(error) = entity.check_writable() {
             return blob::respond(&error, is_grpc);
         }
-        let admitted = entity
-            .clone()
-            .admit(idempotency_key.as_ref(), self.has_timers(&kind));
+        let admitted = entity.clone().admit(
+            idempotency_key.as_ref().or(identity.as_ref()),
+            self.has_timers(&kind),
+        );
         let admission = match admitted.await {
             Ok(Admitted::New(admission)) => admission,
             Ok(Admitted::Replayed(response)) => return entity.grant(response, true).await,
@@ -146,7 +153,10 @@ impl Program {
                 self.forward_once(admission, shard, key, slot, request)
                     .await
             }
-            None => self.forward_plain(admission, shard, request).await,
+            None => {
+                self.forward_plain(admission, shard, identity, request)
+                    .await
+            }
         };
         match response {
             Ok(response) => entity.grant(response, false).await,
@@ -181,11 +191,33 @@ impl Program {
         response.ok_or_else(Fault::interrupted)?
     }
 
-    /// Sends an idempotent request once more if the connection breaks.
+    /// Forwards a request without a key. If it has an `Idempotency-Key`, the program gets a name for the cause of its calls.
+    pub(super) async fn forward_keyless(
+        &self,
+        entities: &Entities,
+        request: Lent<'_>,
+    ) -> Response<Body> {
+        let mut open = entities.cause_of_route(request.head).map(|cause| {
+            let (name, open) = self.route_causes.open(cause);
+            request.head.headers.insert(CAUSE, name);
+            open
+        });
+        let response = self
+            .upstream
+            .forward_head(request.head, request.body, Guard::None, request.interim)
+            .await;
+        if let Some(open) = &mut open {
+            open.has_responded = !response.headers().contains_key(EXECUTED);
+        }
+        response
+    }
+
+    /// Sends an idempotent request once more if the connection breaks before it has committed anything.
     async fn forward_plain(
         &self,
         admission: Admission,
         shard: Shard,
+        identity: Option<IdempotencyKey>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Fault> {
         let session = |admission| self.session(admission, shard.clone());
@@ -205,7 +237,7 @@ impl Program {
                 attempt.response.extensions_mut().remove::<TryNextOwner>();
             }
         }
-        attempt.finish(None).await
+        attempt.finish(identity.as_ref()).await
     }
 
     pub(super) fn session(&self, admission: Admission, shard: Shard) -> Session {
@@ -361,6 +393,7 @@ impl Attempt {
         let stream = Stream {
             // In gRPC the outcome follows the data.
             remaining: content_length(response.headers()).filter(|_| !self.is_grpc),
+            web: WebStatus::of(response.headers()),
             session: Some((session.url.sender.clone(), self.lifetime)),
         };
         session.phase = Phase::Stream;
@@ -425,6 +458,8 @@ fn may_be_short(headers: &HeaderMap) -> bool {
 struct Stream {
     /// The bytes after which the client has the whole response.
     remaining: Option<usize>,
+    /// Set for gRPC-Web, whose outcome is in the data.
+    web: Option<WebStatus>,
     /// `None` after the end.
     session: Option<(mpsc::Sender<Call>, StateLifetime)>,
 }
@@ -441,17 +476,19 @@ impl Stream {
 
     /// Called before each frame is passed on, and with `None` before the end.
     async fn before(&mut self, frame: Option<&Frame<Bytes>>) -> Result<(), BoxError> {
+        let mut web_outcome = None;
         if let Some(data) = frame.and_then(Frame::data_ref) {
+            web_outcome = self.web.as_mut().and_then(|web| web.read(data));
             self.remaining = self.remaining.map(|bytes| bytes.saturating_sub(data.len()));
-            if self.remaining != Some(0) {
+            if self.remaining != Some(0) && web_outcome.is_none() {
                 return Ok(());
             }
         }
         let trailers = frame.and_then(Frame::trailers_ref);
         let status = trailers.and_then(|trailers| trailers.get("grpc-status"));
         let session = self.session.take();
-        let Some((session, _lifetime)) = session.filter(|_| status.is_none_or(|code| code == "0"))
-        else {
+        let is_success = status.is_none_or(|code| code == "0") && web_outcome != Some(false);
+        let Some((session, _lifetime)) = session.filter(|_| is_success) else {
             return Ok(());
         };
         let committed = urls::call(&session, Operation::Commit).await;

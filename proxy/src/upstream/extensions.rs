@@ -31,3 +31,7 @@ impl Begun {
         self.0.load(Ordering::Relaxed)
     }
 }
+
+/// Request extension: the request is not sent again if the program may have seen it.
+#[derive(Clone, Copy)]
+pub(crate) struct SendOnce;

@@ -26,7 +26,7 @@ use crate::throttle::Throttle;
 use crate::transport::Stream;
 use acquired::Acquired;
 use client::{Client, Extras, HookConnection, SendError};
-use extensions::{Begun, FromProxy, StateLifetime};
+use extensions::{Begun, FromProxy, SendOnce, StateLifetime};
 use health::Health;
 use own_headers::ShardHeaders;
 use workers::Workers;
@@ -140,7 +140,11 @@ impl Upstream {
         };
         let mut sent = self.send(head, body, guard, extras).await;
         // A restarting program closes connections that have requests in flight.
-        let is_broken = matches!(sent, Err(SendError::Lost(_) | SendError::NotSent(_)));
+        let is_broken = match sent {
+            Err(SendError::NotSent(_)) => true,
+            Err(SendError::Lost(_)) => head.extensions.get::<SendOnce>().is_none(),
+            _ => false,
+        };
         if let Some(duplicate) = duplicate.filter(|_| is_broken) {
             // The first error stands if this fails too: it tells whether that attempt may have been executed.
             sent = match (

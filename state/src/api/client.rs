@@ -29,8 +29,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
-    /// The step whose action is running.
-    pub(super) static STEP: Arc<Cause>;
+    /// The running step, or the running request without a key.
+    pub(crate) static CAUSE: Arc<Cause>;
 }
 
 /// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
@@ -109,7 +109,7 @@ impl EntityClient {
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
             handler: Execution::current(),
-            step: STEP.try_with(Arc::clone).ok(),
+            cause: CAUSE.try_with(Arc::clone).ok(),
         };
         Ask(envelope, PhantomData)
     }
@@ -263,7 +263,7 @@ struct Envelope {
     idempotency_key: Option<Bytes>,
     /// Where the call was made. It may be awaited in another task.
     handler: Option<Arc<Execution>>,
-    step: Option<Arc<Cause>>,
+    cause: Option<Arc<Cause>>,
 }
 
 impl<M> fmt::Debug for Ask<M> {
@@ -294,31 +294,58 @@ impl<M> Ask<M> {
 
 impl Envelope {
     /// Rule E28.
-    async fn derive(&self, message: &[u8]) -> Result<Option<DerivedCall>, Error> {
+    async fn cause(&self) -> Result<Option<Arc<Cause>>, Error> {
         let cause = match &self.handler {
-            _ if self.idempotency_key.is_some() => return Ok(None),
             Some(handler) => Box::pin(handler.cause()).await?,
             None => None,
         };
-        let cause = cause.or_else(|| self.step.clone());
-        Ok(cause.and_then(|cause| cause.next_call(self.name, &self.key, message)))
+        Ok(cause.or_else(|| self.cause.clone()))
     }
 
     async fn send(&self) -> Result<Bytes, Error> {
         let message = self.message.as_ref().map_err(Clone::clone)?;
-        let call = CallIds::begin(&*self.client.0.call_ids, &self.key);
-        let derived = self.derive(message).await?;
-        let derived_key = derived.as_ref().map(DerivedCall::idempotency_key);
-        let identity = match self.idempotency_key.clone().or(derived_key) {
-            None => Identity::Call(call.id),
-            Some(key) => {
-                let fingerprint = Fingerprint {
-                    head: xxh3_64(self.name.as_bytes()),
-                    body: Some(xxh3_64(message)),
-                };
-                Identity::IdempotencyKey(key, fingerprint)
-            }
+        let cause = self.cause().await?;
+        let with_key = |key, provenance| {
+            let fingerprint = Fingerprint {
+                head: xxh3_64(self.name.as_bytes()),
+                body: Some(xxh3_64(message)),
+            };
+            Identity::with_key(key, fingerprint, provenance)
         };
+        let (mut derived, mut call) = (None, None);
+        if self.idempotency_key.is_none() {
+            let derive =
+                |cause: Arc<Cause>| cause.next_call(self.name, &self.key, self.name, message);
+            derived = cause.clone().and_then(derive);
+        }
+        loop {
+            let identity = match (&self.idempotency_key, &derived) {
+                (Some(key), _) => with_key(
+                    key.clone(),
+                    cause.as_ref().and_then(|cause| cause.provenance()),
+                ),
+                (_, Some(derived)) => with_key(derived.idempotency_key(), derived.provenance()),
+                _ => Identity::Call(
+                    call.insert(CallIds::begin(&*self.client.0.call_ids, &self.key))
+                        .id,
+                ),
+            };
+            let reply = self.send_as(identity, message).await;
+            if let (Err(error), Some(derived)) = (&reply, &mut derived)
+                && error.kind() == ErrorKind::KeyReused
+                && Box::pin(derived.change_ordinal(&error.to_string())).await
+            {
+                continue;
+            }
+            let error = reply.as_ref().err();
+            if error.is_none_or(|error| error.kind() == ErrorKind::ReplyLost) {
+                derived.into_iter().for_each(DerivedCall::answered);
+            }
+            return reply;
+        }
+    }
+
+    async fn send_as(&self, identity: Identity, message: &[u8]) -> Result<Bytes, Error> {
         let (chain, _waiting) = match Execution::caller().await {
             None => (Vec::new(), None),
             Some(caller) => {
@@ -336,15 +363,7 @@ impl Envelope {
             chain,
         };
         let request = || Request::key(self.key.clone(), body.encode());
-        let reply = self.client.send(request, self.deadline).await;
-        if reply
-            .as_ref()
-            .err()
-            .is_none_or(|error| error.kind() == ErrorKind::ReplyLost)
-        {
-            derived.into_iter().for_each(DerivedCall::answered);
-        }
-        reply
+        self.client.send(request, self.deadline).await
     }
 }
 

@@ -31,7 +31,25 @@ pub(crate) struct Due {
     pub(crate) is_retry: bool,
 }
 
+impl Content {
+    /// The [firing](Due::firing) for which a timer is set.
+    pub(crate) fn firing(&self, name: &str) -> Option<u64> {
+        Some(Due::of(self, name, false)?.firing())
+    }
+}
+
 impl Due {
+    fn of(content: &Content, name: &str, is_retry: bool) -> Option<Self> {
+        let head = content.head();
+        Some(Self {
+            name: name.to_owned(),
+            timer: *content.timers.get(name)?,
+            repetition: head.repeats.get(name).cloned().map(Box::new),
+            firing: head.firings.get(name).copied(),
+            is_retry,
+        })
+    }
+
     /// Counts from 1, and again from 1 for each time of a repeating timer.
     pub(crate) fn attempt(&self) -> u32 {
         self.timer.failures.saturating_add(1)
@@ -101,14 +119,8 @@ impl Shard {
             .iter()
             .filter(|(_, timer)| timer.due_ms <= now.wall_ms);
         let next = due.min_by_key(|(name, timer)| (!is_awaited(name), timer.due_ms));
-        let head = slot.record.content.head();
-        Ok(next.map(|(name, timer)| Due {
-            name: name.clone(),
-            timer: *timer,
-            repetition: head.repeats.get(name).cloned().map(Box::new),
-            firing: head.firings.get(name).copied(),
-            is_retry: !timers.values().any(|timer| timer.precedes(now.wall_ms)),
-        }))
+        let is_retry = !timers.values().any(|timer| timer.precedes(now.wall_ms));
+        Ok(next.and_then(|(name, _)| Due::of(&slot.record.content, name, is_retry)))
     }
 
     /// The timer has run. Requests that wait for it proceed, even if it is due again.

@@ -7,8 +7,11 @@ use bytes::Bytes;
 use super::batches::BatchId;
 use super::durable::Notice;
 use super::inbox::Duty;
+use super::receipts::lasting::{CallCause, ORDINAL};
 use super::rows::{Edits, check_commit_size, consequences};
 use super::{Abort, Hold, Now, Shard};
+use crate::format::causes::Work;
+use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -94,6 +97,8 @@ pub(crate) enum Written {
 pub(crate) struct Write<'a> {
     pub(crate) content: Option<NewContent<'a>>,
     pub(crate) receipt: Option<NewReceipt<'a>>,
+    /// Only with `receipt`.
+    pub(crate) cause: CallCause<'a>,
     /// Only with `content`.
     pub(crate) edits: Edits,
     pub(crate) duty: Option<&'a Duty>,
@@ -182,11 +187,21 @@ impl Shard {
             is_needed |= has_committed || receipt.is_success || mutated(Mutant::FailureGetsReceipt);
             grows |= growth.is_eq() && !has_committed;
         }
+        if let Some(receipt) = &write.receipt
+            && receipt.hold.key.key_type() == Some(KeyType::Reply)
+        {
+            // Rule E6b: an earlier commit of this request has left its receipt without the response.
+            let receipts = &self.held(receipt.hold)?.record.receipts;
+            is_needed |= receipts.iter().any(|own| own.subject == receipt.subject);
+        }
         if !is_needed && !matches!(write.duty, Some(Duty::Message(..))) {
             return Ok(Written::Unchanged);
         }
         if let Some(receipt) = &write.receipt {
             self.check(receipt.hold)?;
+        }
+        if let Some((ordinal, _)) = write.cause.ordinal {
+            self.check(ordinal)?;
         }
         self.apply(write, grows, capacity, now)?;
         Ok(Written::Queued)
@@ -210,16 +225,31 @@ impl Shard {
             let message = "the store cannot keep up with the changes; retry later";
             return Err(Error::new(ErrorKind::Overloaded, message));
         }
-        let mut idempotency_key = None;
+        let mut idempotency_keys = Vec::new();
         if let Some(receipt) = write.receipt {
-            idempotency_key =
-                matches!(receipt.subject, Subject::Request(_)).then_some(&receipt.hold.key);
             // An import sends its messages from the receipt's record, which is then written under its own key.
             capacity.has_periods &= write
                 .content
                 .as_ref()
                 .is_none_or(|new| new.hold != receipt.hold);
-            changes.extend(self.add_receipt(receipt, capacity, now)?);
+            // A call that has changed nothing may run again, with any ordinal.
+            let cause = write.content.as_ref().map(|_| write.cause);
+            let CallCause { ordinal, work } = cause.unwrap_or_default();
+            let ordinal = ordinal.map(|(hold, key)| NewReceipt {
+                hold,
+                subject: ORDINAL,
+                reply: Some(key.clone()),
+                ..receipt
+            });
+            for receipt in [receipt].into_iter().chain(ordinal) {
+                if let Subject::Request(_) = receipt.subject {
+                    idempotency_keys.push(&receipt.hold.key);
+                }
+                if let Some(work) = work {
+                    self.tie_receipt(receipt.hold, work, receipt.retention, now);
+                }
+                changes.extend(self.add_receipt(receipt, capacity, now)?);
+            }
         }
         if let Some(Duty::Message(inbox, ..)) = write.duty {
             changes.extend(self.consume(inbox, now));
@@ -228,7 +258,7 @@ impl Shard {
             Some(new) => self.replace_content(new, write.edits, changes, now),
             None => self.append(changes),
         };
-        if let Some(key) = idempotency_key {
+        for key in idempotency_keys {
             self.receipt_queued(key, batch);
         }
         Ok(())
@@ -331,15 +361,23 @@ impl Shard {
         let record = &mut self.held(new.hold).expect("the hold was checked").record;
         let Subject::Call(call) = new.subject else {
             let was_stored = !record.receipts.is_empty();
+            let is_lasting = Work::from_content(&record.content).is_some();
+            if is_lasting {
+                receipt.expires_ms = u64::MAX;
+            }
             record.add_receipt(receipt, now.wall_ms)?;
             let mut change = change(&new.hold.key, record);
             let is_reply_brief = budget == ReplyBudget::Tight && bytes > TINY_REPLY_BYTES;
             if is_reply_brief {
                 change.due_ms = change.due_ms.min(Some(later(now.wall_ms, TIGHT_RETENTION)));
             }
-            let may_join_period = capacity.has_periods && !is_reply_brief;
+            let may_join_period = capacity.has_periods && !is_reply_brief && !is_lasting;
             return Ok(self.place_receipt(change, was_stored, may_join_period, now));
         };
+        if new.hold.key.key_type() == Some(KeyType::Reply) {
+            record.add_receipt(receipt, now.wall_ms)?;
+            return Ok(vec![change(&new.hold.key, record)]);
+        }
         if bytes <= TINY_REPLY_BYTES || bytes + record.reply_bytes() <= INLINE_REPLIES_BYTES {
             return record
                 .add_receipt(receipt, now.wall_ms)

@@ -1,5 +1,6 @@
 //! The stored format of entities: records, their keys, and states as JSON.
 
+pub(crate) mod causes;
 pub(crate) mod feed;
 pub(crate) mod head;
 pub(crate) mod index;

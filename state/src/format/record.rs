@@ -419,8 +419,7 @@ impl Record {
                 if had.head != request.head
                     || had.body.zip(request.body).is_some_and(|(a, b)| a != b) =>
             {
-                let message = "this idempotency key was used for a different request; use a new key for each request";
-                return Err(Error::new(ErrorKind::KeyReused, message));
+                return Err(Error::key_reused());
             }
             (Subject::Request(had), Subject::Request(request))
                 if had.body.is_none() && request.body.is_some() =>

@@ -1,5 +1,6 @@
 //! What tells the repeat of an HTTP request from another request with the same `Idempotency-Key` (rule E6).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +12,14 @@ use http::header::CONTENT_LENGTH;
 use http::request::Parts;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::api::entities::Entities;
 use crate::format::record::Fingerprint;
+use crate::http::body_hash::BodyHash;
 use crate::http::read_ahead::Upload;
-use crate::http::replay::IDEMPOTENCY_KEY;
+use crate::http::replay::{Caller, IDEMPOTENCY_KEY};
+use crate::mutants::{Mutant, mutated};
 use crate::wire::Identity;
+use crate::wire::causes::{Cause, Provenance};
 
 /// How long a request waits for the end of a body without a length. It may be a two-way stream, which begins this much later.
 const BODY_END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,11 +39,40 @@ fn hash_of_length(bytes: usize) -> u64 {
     xxh3_64(bytes.to_string().as_bytes())
 }
 
-/// A long body is known by its length, so that it has the same hash with and without a `Content-Length`.
+/// A fingerprint has only the length of a long body, which is known before it is read. Its recorded response has its hash.
 fn hash(body: &[u8]) -> u64 {
     match body.len() > WHOLE_BYTES {
         true => hash_of_length(body.len()),
         false => xxh3_64(body),
+    }
+}
+
+/// Begins to hash a body that is still arriving, if the request has an `Idempotency-Key`. Call it before anything reads the body.
+pub fn hash_body(parts: &Parts, body: &mut Result<Buffered, Body>) -> Option<BodyHash> {
+    key(parts).and(body.as_mut().err()).map(BodyHash::watch)
+}
+
+fn method_and_target(parts: &Parts) -> String {
+    let target = parts.uri.path_and_query();
+    format!(
+        "{} {}",
+        parts.method,
+        target.map_or("", |target| target.as_str())
+    )
+}
+
+impl Entities {
+    /// The cause of the calls of a request without a key, if it has an `Idempotency-Key` (rule E28).
+    #[doc(hidden)]
+    pub fn cause_of_route(&self, parts: &Parts) -> Option<Arc<Cause>> {
+        let key = key(parts).filter(|_| !mutated(Mutant::RouteCallsAgain))?;
+        let request = (key.as_bytes(), method_and_target(parts));
+        let caller = Caller::new(&self.http.credentials, &parts.headers).fingerprint();
+        Some(Cause::of_route(
+            &request,
+            &caller,
+            self.shell.gateway.is_upgraded(),
+        ))
     }
 }
 
@@ -63,16 +97,17 @@ pub(crate) fn idempotency_key(
     upload: Option<&Upload>,
 ) -> Option<Identity> {
     let key = Bytes::copy_from_slice(key(parts)?.as_bytes());
-    let target = parts
-        .uri
-        .path_and_query()
-        .map_or("", |target| target.as_str());
-    let head = xxh3_64(format!("{} {target}", parts.method).as_bytes());
+    let head = xxh3_64(method_and_target(parts).as_bytes());
     let body = match body {
         Ok(buffered) => Some(hash(&buffered.bytes)),
         Err(_) => long_length(parts)
             .map(hash_of_length)
             .or_else(|| upload?.if_complete(hash)),
     };
-    Some(Identity::IdempotencyKey(key, Fingerprint { head, body }))
+    let provenance = parts.extensions.get::<Provenance>().cloned();
+    Some(Identity::with_key(
+        key,
+        Fingerprint { head, body },
+        provenance,
+    ))
 }

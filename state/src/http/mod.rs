@@ -1,5 +1,7 @@
 //! Entities in handlers of axum, tonic and other tower services.
 
+pub(crate) mod body_hash;
+mod caller;
 pub(crate) mod console;
 pub(crate) mod fingerprint;
 pub(crate) mod following;
@@ -19,29 +21,32 @@ use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk_history::trace::{Handler, Source, Stage, Trace};
 use funk_http::internal::identity::{
-    Buffered, CALL, at_once, boxed, either, error_response, is_grpc,
+    Buffered, CALL, REPEATED, at_once, boxed, either, error_response, is_grpc,
 };
-use funk_http::internal::proxy::{Holding, TryNextOwner, guard};
+use funk_http::internal::proxy::{Holding, TryNextOwner, WebStatus, guard};
 use funk_http::{Body, BoxError, Shard, ShardLayer, Sharded};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceExt};
 
+use crate::api::client::CAUSE;
 use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::api::entity::Entity;
 use crate::api::kind::EntityState;
 use crate::api::snapshot::Snapshot;
 use crate::format::record::CallId;
+use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::{self, Execution, Reply};
 use crate::shell::records::locking::Outcome;
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
 use crate::wire::call_ids::CallIds;
-use fingerprint::{await_fingerprint, idempotency_key};
+use caller::CredentialHeaders;
+use fingerprint::{await_fingerprint, hash_body, idempotency_key};
 use following::{Begun, grant};
 use read_ahead::{Upload, Uploads};
-use replay::{Caller, CredentialHeaders, record, replay};
+use replay::{Caller, record, replay};
 
 /// What all HTTP requests of one node share.
 #[derive(Clone, Default)]
@@ -51,7 +56,8 @@ pub(crate) struct Shared {
 }
 
 impl EntitiesBuilder {
-    /// Names the request headers that identify a caller, in place of `Authorization`, `Cookie` and `X-API-Key`.
+    /// Names the request headers that identify a caller, for clients that change another header in each retry.
+    /// By default all headers count, except those that are known to change, such as `traceparent` and `X-Request-Id`.
     ///
     /// The response to a request with an `Idempotency-Key` is replayed only if these headers are equal. Any other repeat gets
     /// status 409, and does not run. With an empty list, anyone who knows the key gets the response. Give all nodes the same list.
@@ -128,20 +134,7 @@ impl Entities {
     fn wrap(&self, layer: ShardLayer, application: Application) -> Sharded {
         let secrecy = &self.shell.node.traffic.has_secret_layer;
         secrecy.fetch_or(layer.has_secret_keys(), Relaxed);
-        let call_ids = CallIds::new(&Environment::current());
-        let layer = layer.identify(Arc::new(move |key, timeout| {
-            let call = CallIds::begin(call_ids.clone(), key);
-            let CallId {
-                caller,
-                slot,
-                number,
-            } = call.id;
-            let header = format!("{caller} {slot} {number} {}", crate::later(0, timeout));
-            (
-                HeaderValue::try_from(header).expect("digits and spaces are valid"),
-                Box::new(call),
-            )
-        }));
+        let layer = identify(layer, |_| true);
         self.serve_logs(layer)
             .try_next_owner()
             .hold_requests(Holding::UnlessGuardIsUsed)
@@ -149,8 +142,27 @@ impl Entities {
     }
 }
 
+/// Makes the layer give an identity to each request with such a method.
+pub fn identify(layer: ShardLayer, needs_identity: fn(&Method) -> bool) -> ShardLayer {
+    let call_ids = CallIds::new(&Environment::current());
+    let identify = move |key: &[u8], timeout| -> (_, Box<dyn Send>) {
+        let call = CallIds::begin(call_ids.clone(), key);
+        let CallId {
+            caller,
+            slot,
+            number,
+        } = call.id;
+        let header = format!("{caller} {slot} {number} {}", crate::later(0, timeout));
+        (
+            HeaderValue::try_from(header).expect("digits and spaces are valid"),
+            Box::new(call),
+        )
+    };
+    layer.identify(Arc::new(identify), needs_identity)
+}
+
 /// The identity and the timeout in the header that the first node has added.
-fn read_call(header: &HeaderValue) -> Option<(CallId, Duration)> {
+pub(crate) fn read_call(header: &HeaderValue) -> Option<(CallId, Duration)> {
     let mut numbers = header.to_str().ok()?.split(' ').map(str::parse::<u64>);
     let mut next = || numbers.next()?.ok();
     let call = CallId {
@@ -190,26 +202,30 @@ fn start(
 }
 
 async fn serve(
-    Entities {
-        shell,
-        http: shared,
-        ..
-    }: &Entities,
+    entities: &Entities,
     application: &Application,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
+    let (shell, shared) = (&entities.shell, &entities.http);
     let call = request
         .headers_mut()
         .remove(CALL)
         .as_ref()
         .and_then(read_call);
+    request.headers_mut().remove(REPEATED);
     let shard = request.extensions().get::<Shard>().cloned();
     let trace = Trace::begin(|| {
         let name = format!("{} {}", request.method(), request.uri().path());
         Handler::new(Source::Route, "", name).on(shard.as_ref().map_or(&[], |shard| shard.key()), 1)
     });
     let Some(shard) = shard else {
-        let response = start(application, request).await?;
+        let (parts, body) = request.into_parts();
+        let cause = entities.cause_of_route(&parts);
+        let response = start(application, Request::from_parts(parts, body));
+        let response = match cause {
+            Some(cause) => CAUSE.scope(cause, response).await?,
+            None => response.await?,
+        };
         trace.note(|| Stage::Ended(format!("ends with {}", response.status())));
         return Ok(response);
     };
@@ -219,6 +235,7 @@ async fn serve(
     let (identity, time_left) = call.map_or((Identity::None, Duration::ZERO), |(call, timeout)| {
         (Identity::Call(call), timeout)
     });
+    let body_hash = hash_body(&parts, &mut body);
     let upload = body
         .as_mut()
         .err()
@@ -228,7 +245,7 @@ async fn serve(
     }
     let identity = idempotency_key(&parts, &body, upload.as_ref()).unwrap_or(identity);
     let caller = matches!(identity, Identity::IdempotencyKey(..))
-        .then(|| Caller::new(&shared.credentials, &parts.headers).of(&identity));
+        .then(|| Caller::new(&shared.credentials, &parts.headers).of(&identity, body_hash));
     let caller = caller.as_ref();
     if let Some(upload) = upload {
         parts.extensions.insert(upload);
@@ -268,7 +285,7 @@ async fn serve(
     let (response, is_replay) = match outcome.await {
         Ok(Outcome::New(handled)) => (handled.response.map(either), false),
         Ok(Outcome::Replayed(recorded)) => {
-            let replayed = replay(&recorded, caller);
+            let replayed = Box::pin(replay(&recorded, caller)).await;
             (
                 replayed.unwrap_or_else(|error| respond(&error, is_grpc)),
                 true,
@@ -287,7 +304,13 @@ pub fn is_success(response: &Response<Result<Buffered, Body>>) -> bool {
         .into_iter()
         .chain(trailers)
         .filter_map(|fields| fields.get("grpc-status"));
-    response.status().as_u16() < 400 && statuses.all(|status| status == "0")
+    let web = WebStatus::of(response.headers()).filter(|_| !mutated(Mutant::WebFailureCommits));
+    let is_web_success = web
+        .zip(body)
+        .and_then(|(mut web, body)| web.read(&body.bytes));
+    response.status().as_u16() < 400
+        && statuses.all(|status| status == "0")
+        && is_web_success != Some(false)
 }
 
 /// A handler's response, and the client to which its receipt is bound.
@@ -354,6 +377,9 @@ pub fn respond(error: &Error, is_grpc: bool) -> Response<Body> {
 /// says nothing about what the handler did before.
 impl IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
+        if let Some(execution) = Execution::current() {
+            execution.report_failure();
+        }
         error_response(statuses(&self).0, None, true, self.to_string())
             .map(axum_core::body::Body::new)
     }

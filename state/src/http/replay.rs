@@ -1,7 +1,6 @@
 //! HTTP responses in receipts, and which requests may get them (rule E13). The engine treats these bytes as opaque.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use funk_http::Body;
@@ -11,6 +10,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::body_hash::{BodyHash, Hashed};
+use super::caller::CredentialHeaders;
+use crate::format::record::Subject;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::Identity;
@@ -29,29 +31,21 @@ struct Binding {
     variant: Option<[u8; 32]>,
 }
 
-/// The names of the headers that identify a caller.
-#[derive(Clone)]
-pub(crate) struct CredentialHeaders(Arc<BTreeSet<String>>);
-
-impl CredentialHeaders {
-    pub(crate) fn new(names: impl IntoIterator<Item = HeaderName>) -> Self {
-        let names = names.into_iter().map(|name| name.to_string());
-        Self(Arc::new(names.collect()))
-    }
-}
-
-impl Default for CredentialHeaders {
-    fn default() -> Self {
-        Self::new(["authorization", "cookie", "x-api-key"].map(HeaderName::from_static))
-    }
+/// Follows [`Binding`] in the same way, since 0.2.0.
+#[derive(Serialize, Deserialize)]
+struct FurtherBinding {
+    other_headers: [u8; 16],
+    body: Hashed,
 }
 
 /// The sender of a request with an `Idempotency-Key`. Not `Debug`, because it holds credentials.
 pub(crate) struct Caller {
     credentials: CredentialHeaders,
     headers: HeaderMap,
-    /// Whether the request's fingerprint covers its body.
+    /// Whether the request's fingerprint covers its body, or its length.
     is_body_known: bool,
+    /// `None` for a body that has arrived with its head.
+    body: Option<BodyHash>,
 }
 
 impl Caller {
@@ -60,29 +54,46 @@ impl Caller {
             credentials: credentials.clone(),
             headers: headers.clone(),
             is_body_known: true,
+            body: None,
         }
     }
 
-    /// The caller of the request with this identity.
-    pub(crate) fn of(mut self, identity: &Identity) -> Self {
-        if let Identity::IdempotencyKey(_, fingerprint) = identity {
+    /// The caller of the request with this identity and this body.
+    pub(crate) fn of(mut self, identity: &Identity, body: Option<BodyHash>) -> Self {
+        if let Some(Subject::Request(fingerprint)) = identity.subject() {
             self.is_body_known = fingerprint.body.is_some();
         }
+        self.body = body.filter(|_| !mutated(Mutant::ReplayIgnoresLongBody));
         self
+    }
+
+    /// Equal for the requests of one caller with one idempotency key.
+    pub(super) fn fingerprint(&self) -> [u8; 32] {
+        let others = self.credentials.others(&self.headers);
+        self.digest([self.credentials.named(), others].concat())
     }
 
     fn binding(&self, response: &HeaderMap) -> Binding {
         let selecting = selecting_headers(response);
+        let variant = || self.digest(selecting.iter().map(String::as_str));
         Binding {
-            credentials: self.digest(&self.credentials.0),
-            variant: (!selecting.contains("*")).then(|| self.digest(&selecting)),
+            credentials: self.digest(self.credentials.named()),
+            variant: (!selecting.contains("*")).then(variant),
+        }
+    }
+
+    fn further_binding(&self) -> FurtherBinding {
+        let digest = self.digest(self.credentials.others(&self.headers));
+        FurtherBinding {
+            other_headers: *digest.first_chunk().expect("a digest has 32 bytes"),
+            body: self.body.as_ref().map_or(Hashed::Short, BodyHash::hashed),
         }
     }
 
     /// The idempotency key is the salt, so that equal credentials cannot be recognised in the store.
-    fn digest(&self, names: &BTreeSet<String>) -> [u8; 32] {
-        let (mut hash, salt) = (Sha256::new(), IDEMPOTENCY_KEY);
-        for name in names.iter().map(String::as_str).chain([salt.as_str()]) {
+    fn digest<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
+        let mut hash = Sha256::new();
+        for name in names.into_iter().chain(["idempotency-key"]) {
             hash.update(name);
             // Several lines equal their joined form: HTTP/2 splits cookies. No name or value contains a line break.
             let separator = if name == COOKIE { "; " } else { ", " };
@@ -95,8 +106,8 @@ impl Caller {
         hash.finalize().into()
     }
 
-    fn check(&self, binding: &[u8], response: &HeaderMap) -> Result<(), Error> {
-        let recorded: Binding = postcard::from_bytes(binding)
+    async fn check(&self, binding: &[u8], response: &HeaderMap) -> Result<(), Error> {
+        let (recorded, further): (Binding, _) = postcard::take_from_bytes(binding)
             .map_err(|_| withheld("an earlier release recorded it without its caller"))?;
         if !self.is_body_known {
             return Err(withheld(
@@ -110,7 +121,33 @@ impl Caller {
         if own.variant.is_none() || own.variant != recorded.variant {
             return Err(withheld("it does not fit this request's headers (`Vary`)"));
         }
-        Ok(())
+        // An owner of 0.1.4 has recorded no more.
+        match postcard::from_bytes(further) {
+            Ok(further) => self.check_further(further).await,
+            Err(_) => Ok(()),
+        }
+    }
+
+    async fn check_further(&self, recorded: FurtherBinding) -> Result<(), Error> {
+        if self.further_binding().other_headers != recorded.other_headers {
+            return Err(withheld(
+                "that request had other headers, which may name another caller \
+                 (if one changes in each retry, list those that name callers in `credential_headers` or --credential-headers)",
+            ));
+        }
+        if recorded.body == Hashed::Unknown {
+            return Err(withheld("that request's body was not read to its end"));
+        }
+        let mut own = Hashed::Short;
+        if let Some(body) = &self.body {
+            Box::pin(body.drain()).await;
+            own = body.hashed();
+        }
+        match own {
+            _ if own == recorded.body => Ok(()),
+            Hashed::Unknown => Err(withheld("this request's body broke off")),
+            _ => Err(Error::key_reused()),
+        }
     }
 }
 
@@ -159,17 +196,24 @@ pub(crate) fn record(
         body.trailers.as_ref().map(fields),
     );
     let bytes = match caller {
-        Some(caller) => postcard::to_stdvec(&(recorded, caller.binding(response.headers()))),
+        Some(caller) => {
+            let binding = caller.binding(response.headers());
+            postcard::to_stdvec(&(recorded, binding, caller.further_binding()))
+        }
         None => postcard::to_stdvec(&recorded),
     };
     Some(bytes.ok()?.into_boxed_slice().into())
 }
 
 /// The response that was [recorded](record), if `caller` may have it.
-pub(crate) fn replay(recorded: &Bytes, caller: Option<&Caller>) -> Result<Response<Body>, Error> {
+pub(crate) async fn replay(
+    recorded: &Bytes,
+    caller: Option<&Caller>,
+) -> Result<Response<Body>, Error> {
     let (response, binding) = decode(recorded).ok_or_else(|| withheld("it cannot be read"))?;
     if let Some(caller) = caller.filter(|_| !mutated(Mutant::ReplaysToAnyCaller)) {
-        caller.check(binding, response.headers())?;
+        let headers = response.headers().clone();
+        caller.check(binding, &headers).await?;
     }
     Ok(response)
 }
@@ -201,6 +245,10 @@ mod tests {
 
     use super::*;
 
+    fn replay(recorded: &Bytes, caller: Option<&Caller>) -> Result<Response<Body>, Error> {
+        futures_util::FutureExt::now_or_never(super::replay(recorded, caller)).unwrap()
+    }
+
     const UNBOUND: &[u8] = b"\xc9\x01\x01\x01h\x011\x02ok\x01\x01\x01t\x012";
 
     fn headers(lines: &str) -> HeaderMap {
@@ -230,10 +278,11 @@ mod tests {
         let credentials =
             Sha256::digest("authorization\ncookie; a=1\nx-api-key\nidempotency-key, k\n");
         let variant = Sha256::digest("idempotency-key, k\n");
-        assert_eq!(
-            bound,
-            [UNBOUND, &credentials[..], &[1], &variant[..]].concat()
-        );
+        let others = Sha256::digest("idempotency-key, k\nidempotency-key, k\n");
+        let released = [UNBOUND, &credentials[..], &[1], &variant[..]].concat();
+        assert_eq!(bound, [&released[..], &others[..16], &[0]].concat());
+        let repeat = caller("cookie:a=1\nidempotency-key:k\nother:b");
+        assert!(replay(&released.into(), Some(&repeat)).is_ok());
         // As f53d3f0 reads it.
         assert_eq!(
             postcard::from_bytes::<Recorded<'_>>(&bound).unwrap().2,
@@ -257,7 +306,12 @@ mod tests {
             ("", "cookie:a=1\ncookie:b=2", "cookie:a=1", false),
             ("", "authorization:a", "x-api-key:a", false),
             ("", "", "authorization:", false),
-            ("vary:Origin, Accept", "accept:a", "accept:a\nother:b", true),
+            ("vary:Origin, Accept", "accept:a", "accept:a\nvia:b", true),
+            ("", "x-forwarded-user:ann", "x-forwarded-user:bob", false),
+            ("", "remote-user:ann", "", false),
+            ("", "a:1\nb:2", "b:2\na:1", true),
+            ("", "x-forwarded-for:a\nhost:a", "x-request-id:b", true),
+            ("", "traceparent:a", "x-envoy-attempt-count:2", true),
             ("vary:Origin, Accept", "accept:a", "accept:b", false),
             ("vary:accept\nvary:origin", "", "origin:b", false),
             ("vary:,not a name", "", "", true),

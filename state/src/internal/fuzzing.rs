@@ -151,7 +151,10 @@ pub fn reencode_response(bytes: &[u8]) -> Option<Vec<u8>> {
     use crate::http::replay::{Caller, record, replay};
     let bytes = bytes::Bytes::copy_from_slice(bytes);
     let caller = Caller::new(&Default::default(), &Default::default());
-    let response = replay(&bytes, Some(&caller)).or_else(|_| replay(&bytes, None));
+    let replay = |caller| futures_util::FutureExt::now_or_never(replay(&bytes, caller));
+    let response = replay(Some(&caller))
+        .filter(Result::is_ok)
+        .or_else(|| replay(None))?;
     Some(
         record(
             &response.ok()?.map(funk_http::internal::identity::at_once),

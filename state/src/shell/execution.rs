@@ -16,7 +16,8 @@ use futures_util::FutureExt;
 use super::Shell;
 use super::node::MAX_HOLD;
 use super::records::cycles::Calling;
-use super::records::locking::{Held, Outcome};
+use super::records::locking::Outcome;
+use super::records::receipts::ReceiptLocks;
 use super::records::requests::Timed;
 use super::transaction::access::ReadObserver;
 use super::transaction::draft::Draft;
@@ -141,6 +142,8 @@ struct State {
     /// Whether the handler still has its `Entity`.
     is_lent: bool,
     keeps_changes: bool,
+    /// Whether an error has become its response. Middleware may still replace that by a success.
+    has_failed: bool,
     encode: Option<Encode>,
     /// Why the handler did not get its entity. It overrides whatever the handler returns.
     verdict: Option<Result<Bytes, Error>>,
@@ -148,7 +151,7 @@ struct State {
 
 struct Locks {
     entity: Transaction,
-    idempotency_key: Option<Held>,
+    idempotency_key: Option<ReceiptLocks>,
 }
 
 impl Shell {
@@ -396,12 +399,9 @@ impl Execution {
             let (mut subject, mut idempotency_key) = (identity.subject(), None);
             // First, so that neither its load nor a duplicate holds up other requests for the entity.
             if let Some(record) = identity.own_record(key)? {
-                match self
-                    .shell
-                    .records
-                    .hold_once(*owned, &record, Access::Lock, subject.take())
-                    .await?
-                {
+                subject = None;
+                let records = &self.shell.records;
+                match records.lock_receipt(*owned, key, &record, identity).await? {
                     Outcome::New(held) => idempotency_key = Some(held),
                     Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
                 }
@@ -449,6 +449,12 @@ impl Execution {
         }
     }
 
+    /// Rule E3: the handler has failed, whatever response follows.
+    #[cfg(feature = "http")]
+    pub(crate) fn report_failure(&self) {
+        lock(&self.state).has_failed = true;
+    }
+
     pub(crate) fn keep_changes(&self) {
         lock(&self.state).keeps_changes = true;
     }
@@ -468,7 +474,7 @@ impl Execution {
         reply: &impl Reply,
     ) -> Result<Commit<'_>, Error> {
         let request = &self.request;
-        let is_success = reply.is_success();
+        let is_success = reply.is_success() && !state.has_failed;
         let mut commit = Commit::default();
         let mut needs_receipt = locks.idempotency_key.is_some() && !request.identity.is_derived();
         if is_success || state.keeps_changes || mutated(Mutant::FailureCommits) {
@@ -523,10 +529,11 @@ impl Execution {
                 .as_ref()
                 .map(|locks| locks.entity.held.hold.key.clone()),
         };
+        let is_upgraded = self.shell.gateway.is_upgraded();
         let cause = self.cause.get_or_init(|| match (timer, duty) {
-            (Some(due), _) => Some(Cause::of_timer(&entity?, due)),
-            (_, Some(duty)) => Cause::of_duty(duty),
-            _ => Cause::of_request(key, identity),
+            (Some(due), _) => Some(Cause::of_timer(&entity?, due, is_upgraded)),
+            (_, Some(duty)) => Cause::of_duty(duty, is_upgraded),
+            _ => Cause::of_request(key, identity, is_upgraded),
         });
         self.shell
             .records

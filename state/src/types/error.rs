@@ -154,6 +154,12 @@ impl Error {
         }
     }
 
+    pub(crate) fn key_reused() -> Self {
+        let message =
+            "this idempotency key was used for a different request; use a new key for each request";
+        Self::new(ErrorKind::KeyReused, message)
+    }
+
     pub(crate) fn suspended() -> Self {
         Self::new(
             ErrorKind::Unavailable,

@@ -45,6 +45,8 @@ pub(crate) enum Identity {
     None,
     Call(CallId),
     IdempotencyKey(Bytes, Fingerprint),
+    /// The same for a call from a handler. Since protocol version 9.
+    Caused(Bytes, Fingerprint, Box<causes::Provenance>),
 }
 
 impl Identity {
@@ -52,13 +54,15 @@ impl Identity {
         match self {
             Self::None => None,
             Self::Call(call) => Some(Subject::Call(*call)),
-            Self::IdempotencyKey(_, fingerprint) => Some(Subject::Request(*fingerprint)),
+            Self::IdempotencyKey(_, fingerprint) | Self::Caused(_, fingerprint, _) => {
+                Some(Subject::Request(*fingerprint))
+            }
         }
     }
 
     /// The record for its receipt, unless that is the entity's.
     pub(crate) fn own_record(&self, entity: &RecordKey) -> Result<Option<RecordKey>, Error> {
-        let Self::IdempotencyKey(name, _) = self else {
+        let Some(name) = self.idempotency_key() else {
             return Ok(None);
         };
         Error::check_size(
@@ -118,6 +122,8 @@ pub(crate) enum Call<'a> {
     Feed(feed::FeedCall),
     /// Addressed to a shard.
     Limits(limits::LimitCall),
+    /// Responds with whether this work can still run (rule E42). Since protocol version 9.
+    CanRun(crate::format::causes::Work),
 }
 
 /// The busiest entities of one node.

@@ -49,7 +49,7 @@ impl Program {
 
     async fn run(&self, request: Request<Body>, work_ms: u64) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let key = IdempotencyKey::of(&self.entities, &head, &at_once(body), None);
+        let key = IdempotencyKey::of(&self.entities, &head, &at_once(body), None, None);
         let mut admission = match self.entity.clone().admit(key.as_ref(), false).await {
             Ok(Admitted::New(admission)) => admission,
             Ok(Admitted::Replayed(response)) => return response,

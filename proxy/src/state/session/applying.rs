@@ -187,6 +187,10 @@ impl Session {
             job.leave_place(name);
             return Ok(Reply::Done);
         }
+        let begun = match &step {
+            Step::Begin { name, .. } => Some(name.clone()),
+            _ => None,
+        };
         let finished = match &step {
             Step::Finish { name, .. } => Some(name.clone()),
             _ => None,
@@ -200,7 +204,8 @@ impl Session {
             // The number of the try follows the id, if the program has asked for tries.
             let id = text.split_once(' ').map(|(id, _)| id);
             id.into_iter().for_each(|id| self.journals.begin_try(id));
-            self.causes.restart_step(id.unwrap_or(text));
+            self.causes
+                .restart_step(&self.admission, id.unwrap_or(text), begun.as_deref());
         }
         self.journals.permits +=
             usize::from(finished.is_some() && matches!(reply, Reply::Value(_)));

@@ -122,7 +122,7 @@ impl Session {
         if self.journals.permits > 0 && !self.causes.has_step(id) {
             self.journals.permits -= 1;
             self.journals.begin_try(id);
-            self.causes.restart_step(id);
+            self.causes.restart_step(&self.admission, id, None);
         }
     }
 

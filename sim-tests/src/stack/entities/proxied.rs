@@ -164,7 +164,7 @@ impl Proxy {
         let (head, body) = request.into_parts();
         let shard: Shard = head.extensions.get().cloned().expect("it has a key");
         let id = head.uri.query().and_then(|id| id.parse().ok());
-        let key = IdempotencyKey::of(&self.entities, &head, &at_once(body), None);
+        let key = IdempotencyKey::of(&self.entities, &head, &at_once(body), None, None);
         let admitted = BlobRef::new(&self.entities, &shard).admit(key.as_ref(), false);
         let admission = match admitted.await {
             Ok(Admitted::New(admission)) => admission,

@@ -12,7 +12,7 @@ use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
 use super::options::{StepOptions, StepTry};
 use super::permit::Permit;
 use super::{Job, Run, Updated};
-use crate::api::client::STEP;
+use crate::api::client::CAUSE;
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
@@ -26,7 +26,6 @@ use crate::shell::transaction::steps::results::{Caller, Step};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
 use crate::types::step_limit::Limit;
-use crate::wire::causes::Cause;
 
 /// For how much longer than at first a step waits to be cut off again.
 const CUT_OFF_MARGIN: Duration = Duration::from_secs(10);
@@ -339,9 +338,10 @@ impl Run {
                 }
             };
             let trace = self.trace(Source::Step, Some(name));
-            let cause = Cause::of_step(&id);
-            let running = STEP.sync_scope(cause.clone(), || action(StepTry { id, number }));
-            let running = STEP.scope(cause, running);
+            let entity = RecordKey::entity(&self.kind, &self.request.key).ok();
+            let cause = self.attempt.cause_of_step(entity, &id, Some(name));
+            let running = CAUSE.sync_scope(cause.clone(), || action(StepTry { id, number }));
+            let running = CAUSE.scope(cause, running);
             let outcome = match options.timeout {
                 None => running.await.map_err(Into::into),
                 Some(timeout) => match environment.timeout(timeout, running).await {
@@ -407,7 +407,7 @@ impl Run {
 
     async fn ask_to_begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
         // A step inside a running try must not be held up, or that try could not finish either.
-        let caller = STEP.try_with(|_| Caller::Urgent).unwrap_or(Caller::Job);
+        let caller = CAUSE.try_with(|_| Caller::Urgent).unwrap_or(Caller::Job);
         let mut transaction = self.open().await;
         let step = self
             .steps(&mut transaction)

@@ -3,6 +3,7 @@
 //! A request locks its idempotency key like any record. That record is stored either in a row of a [period](periods), or as a *single*
 //! record under its own key.
 
+pub(crate) mod lasting;
 mod periods;
 mod recovery;
 

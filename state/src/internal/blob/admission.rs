@@ -6,26 +6,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk_http::Body;
-use http::Response;
 use http::request::Parts;
+use http::{HeaderValue, Response};
 
-use super::{Attempt, Blob, BlobRef, Gathered, Upload, check};
+use super::{Attempt, Blob, BlobRef, BodyHash, Gathered, Upload, check};
 use crate::api::entities::Entities;
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Due};
-use crate::format::record::Subject;
+use crate::format::record::{RecordKey, Subject};
 use crate::http::fingerprint::idempotency_key;
+use crate::http::read_call;
 use crate::http::replay::{Caller, record, replay};
-use crate::shell::records::locking::{Held, Outcome};
+use crate::mutants::{Mutant, mutated};
+use crate::shell::records::locking::Outcome;
+use crate::shell::records::receipts::ReceiptLocks;
 use crate::shell::transaction::{Commit, Receipt, Transaction};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::wire::Identity;
 use crate::wire::causes::Cause;
 
-/// A request's `Idempotency-Key`, with the request's fingerprint and its caller.
+/// What a request's repeats are known by: its `Idempotency-Key` with its fingerprint, or the identity that a proxy has given it.
 pub struct IdempotencyKey {
     identity: Identity,
-    caller: Caller,
+    /// `None` for such an identity, which no other request can have.
+    caller: Option<Caller>,
+    /// How long that proxy may repeat the request.
+    time_left: Duration,
 }
 
 impl IdempotencyKey {
@@ -35,15 +41,38 @@ impl IdempotencyKey {
         parts: &Parts,
         body: &Gathered,
         upload: Option<&Upload>,
+        body_hash: Option<BodyHash>,
     ) -> Option<Self> {
         let identity = idempotency_key(parts, body, upload)?;
-        let caller = Caller::new(&entities.http.credentials, &parts.headers).of(&identity);
-        Some(Self { identity, caller })
+        let caller = Caller::new(&entities.http.credentials, &parts.headers);
+        Some(Self {
+            caller: Some(caller.of(&identity, body_hash)),
+            identity,
+            time_left: Duration::ZERO,
+        })
+    }
+
+    /// From the header that [`identify`](super::identify) adds (rule E6b).
+    pub fn of_identity(header: &HeaderValue) -> Option<Self> {
+        let (call, time_left) = read_call(header).filter(|_| !mutated(Mutant::PutRunsAgain))?;
+        Some(Self {
+            identity: Identity::Call(call),
+            caller: None,
+            time_left,
+        })
     }
 
     /// The response as the receipt stores it, bound to the caller. `None` if it is streamed.
     pub fn record(&self, response: &Response<Gathered>) -> Option<Bytes> {
-        record(response, Some(&self.caller))
+        record(response, self.caller.as_ref())
+    }
+
+    /// The entity's own record cannot have the receipt, because the program locks that only later.
+    fn record_key(&self, entity: &RecordKey) -> Result<Option<RecordKey>, Error> {
+        match self.identity {
+            Identity::Call(call) => Ok(Some(entity.with_reply_to(call))),
+            _ => self.identity.own_record(entity),
+        }
     }
 }
 
@@ -64,18 +93,21 @@ impl BlobRef {
         has_timers: bool,
     ) -> Result<Admitted, Error> {
         let (key, mut receipt, mut arrival) = (self.record_key(), None, None);
-        if let Some(IdempotencyKey { identity, caller }) = idempotency_key
-            && let Some(record) = identity.own_record(&key.clone()?)?
+        // A key that is too long fails only a request that uses its state, unless that has an `Idempotency-Key`.
+        if let Some(once) = idempotency_key.filter(|once| key.is_ok() || once.caller.is_some())
+            && let entity = key.clone()?
+            && let Some(record) = once.record_key(&entity)?
+            && let Some(subject) = once.identity.subject()
         {
-            match self
-                .shell
-                .records
-                .hold_once(self.owned, &record, Access::Lock, identity.subject())
+            let records = &self.shell.records;
+            match records
+                .lock_receipt(self.owned, &entity, &record, &once.identity)
                 .await?
             {
-                Outcome::New(held) => receipt = Some(Arc::new(held)).zip(identity.subject()),
+                Outcome::New(locks) => receipt = Some((Arc::new(locks), subject, once.time_left)),
                 Outcome::Replayed(recorded) => {
-                    return replay(&recorded, Some(caller)).map(Admitted::Replayed);
+                    let replayed = Box::pin(replay(&recorded, once.caller.as_ref())).await;
+                    return replayed.map(Admitted::Replayed);
                 }
             }
         }
@@ -129,7 +161,7 @@ pub struct Admission {
     /// Whether the commit of its message is only queued, so that the next message can share it (rule E38).
     pub shares_commit: bool,
     /// The lock of its idempotency key, until it [finishes](Self::finish).
-    pub(super) receipt: Option<(Arc<Held>, Subject)>,
+    pub(super) receipt: Option<(Arc<ReceiptLocks>, Subject, Duration)>,
     pub(super) identity: Option<Box<Identity>>,
     pub(super) arrival: Option<Arrival>,
     pub(super) timer: Option<Due>,
@@ -171,11 +203,18 @@ impl Admission {
         let (entity, duty) = (self.entity.record_key()?, self.duty.as_deref());
         let records = &self.entity.shell.records;
         records.await_position(self.entity.owned, duty).await?;
+        let is_upgraded = self.entity.shell.gateway.is_upgraded();
         Ok(match (&self.timer, &self.identity) {
-            (Some(due), _) => Some(Cause::of_timer(&entity, due)),
-            (_, Some(identity)) => Cause::of_request(&entity.0, identity),
-            _ => duty.and_then(Cause::of_duty),
+            (Some(due), _) => Some(Cause::of_timer(&entity, due, is_upgraded)),
+            (_, Some(identity)) => Cause::of_request(&entity.0, identity, is_upgraded),
+            _ => duty.and_then(|duty| Cause::of_duty(duty, is_upgraded)),
         })
+    }
+
+    /// The same for a step of its job. A step that has begun with a permit has no `name` yet.
+    pub fn cause_of_step(&self, id: &str, name: Option<&str>) -> Option<Arc<Cause>> {
+        let entity = self.entity.record_key().ok();
+        Some(self.job.as_ref()?.cause_of_step(entity, id, name))
     }
 
     /// The time since 1970 for which its timer fires.
@@ -273,17 +312,17 @@ impl Admission {
     ) -> Result<(), Error> {
         let records = &self.entity.shell.records;
         let duty = self.duty.as_deref();
-        let (idempotency_key, subject) = self.receipt.clone().unzip();
+        let receipt = self.receipt.as_ref();
         // Such a call gets no receipt for its success alone (rule E28).
         let only_reads = self.identity.as_deref().is_some_and(Identity::is_derived)
             && !blob
                 .as_ref()
                 .is_some_and(|blob| blob.is_written || blob.is_changed());
         let commit = Commit {
-            idempotency_key,
-            receipt: subject.map(|subject| Receipt {
+            idempotency_key: receipt.map(|(locks, ..)| locks.clone()),
+            receipt: receipt.map(|&(_, subject, time_left)| Receipt {
                 subject,
-                time_left: Duration::ZERO,
+                time_left,
                 is_success: is_success && !only_reads,
                 reply: response,
             }),

@@ -28,11 +28,12 @@ use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
 pub use crate::format::steps::{IfUnread, Source, StoredError};
-pub use crate::http::fingerprint::await_fingerprint;
+pub use crate::http::body_hash::BodyHash;
+pub use crate::http::fingerprint::{await_fingerprint, hash_body};
 pub use crate::http::following::Begun;
 use crate::http::following::grant;
 pub use crate::http::read_ahead::{Upload, Uploads};
-pub use crate::http::{is_success, respond, statuses};
+pub use crate::http::{identify, is_success, respond, statuses};
 use crate::shell::Shell;
 use crate::shell::execution::Execution;
 use crate::shell::node::MAX_HOLD;
@@ -47,7 +48,7 @@ pub use crate::shell::transaction::steps::signals::Signal;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
-pub use crate::wire::causes::{Cause, DerivedCall};
+pub use crate::wire::causes::{Cause, DerivedCall, Provenance};
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer, RejectedBy, Unhandled};
 pub use locked::Blob;

@@ -4,6 +4,7 @@ mod backlogs;
 pub(crate) mod cycles;
 pub(crate) mod locking;
 pub(super) mod reads;
+pub(crate) mod receipts;
 pub(crate) mod requests;
 
 use std::collections::BTreeSet;

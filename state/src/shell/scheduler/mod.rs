@@ -3,6 +3,7 @@
 mod driver;
 mod jobs;
 mod messages;
+mod receipts;
 pub(super) mod running;
 mod timer_errors;
 mod timers;

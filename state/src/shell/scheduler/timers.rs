@@ -125,12 +125,15 @@ impl Scheduler {
         let key_type = held.hold.key.key_type();
         let (due, now) = self.due_timer(owned(guard), held).await?;
         match (due, task.step) {
-            // These two take no place of a timer.
+            // These three take no place of a timer.
             (Some(_), _) if matches!(key_type, Some(KeyType::Job | KeyType::Waiting)) => {
                 Box::pin(self.run_job(guard, held, task.class)).await?
             }
             (Some(_), _) if key_type == Some(KeyType::Garbage) => {
                 Box::pin(self.records.sweep_rows(owned(guard), held)).await?
+            }
+            (Some(_), _) if key_type == Some(KeyType::IdempotencyKey) => {
+                Box::pin(self.review_receipt(held)).await?
             }
             (_, Step::Fire) if key_type == Some(KeyType::Inbox) => {
                 return Box::pin(self.receive(guard, held, task.messages)).await;

@@ -287,6 +287,9 @@ impl Server {
                     &Box::pin(self.await_outcome(&call.guard, &entity, &job, wait)).await?,
                 ))
             }
+            Call::CanRun(work) => Ok(encode(
+                &Box::pin(self.scheduler.can_run(owned, &work)).await?,
+            )),
             Call::Top => {
                 let node = &self.shell.node;
                 Ok(encode(&NodeTop {

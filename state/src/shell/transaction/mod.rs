@@ -24,6 +24,7 @@ use funk::OwnedShard;
 
 use super::records::Records;
 use super::records::locking::{Held, durable};
+use super::records::receipts::ReceiptLocks;
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, NewContent, NewReceipt, Reset, Write, Written};
 use crate::format::keys::last_number;
@@ -35,7 +36,7 @@ use crate::types::limits::MAX_DEADLINE;
 use draft::Draft;
 
 /// How far the wall clocks of two nodes may differ before a receipt expires too early.
-const CLOCK_MARGIN: Duration = Duration::from_secs(30);
+pub(crate) const CLOCK_MARGIN: Duration = Duration::from_secs(30);
 
 /// A locked entity and its uncommitted changes. Dropping it discards them and releases the lock.
 pub(crate) struct Transaction {
@@ -54,7 +55,7 @@ pub(crate) struct Commit<'a> {
     pub(crate) duty: Option<&'a Duty>,
     pub(crate) receipt: Option<Receipt>,
     /// The lock of the idempotency key's record. Without it, the receipt goes into the transaction's record.
-    pub(crate) idempotency_key: Option<Arc<Held>>,
+    pub(crate) idempotency_key: Option<Arc<ReceiptLocks>>,
     /// Whether to wait for all that the shard has accepted. Without this, the commit of a message does not wait at all.
     pub(crate) awaits_shard: bool,
     /// Whether to store the draft without [settling](Draft::settle) it. For a caller that changes no map, and whose messages have no limit.
@@ -256,7 +257,7 @@ impl<'a> Commit<'a> {
         let Some(lock) = self.idempotency_key.clone() else {
             return Ok(());
         };
-        let committed = queue(records, &lock, None, &mut self).await;
+        let committed = queue(records, &lock.own, None, &mut self).await;
         committed.map_err(|abort| records.error_of(abort))
     }
 }
@@ -284,9 +285,11 @@ fn queue(
     draft: Option<Draft>,
     commit: &mut Commit<'_>,
 ) -> impl Future<Output = Result<(), Abort>> + use<> {
-    let receipt_record = commit.idempotency_key.as_deref().unwrap_or(seen);
+    let locks = commit.idempotency_key.as_deref();
+    let receipt_record = locks.map_or(seen, |locks| &locks.own);
     let mut write = Write {
         duty: commit.duty,
+        cause: locks.map(ReceiptLocks::cause).unwrap_or_default(),
         receipt: commit
             .receipt
             .take()

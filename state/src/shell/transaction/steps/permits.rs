@@ -1,16 +1,21 @@
 //! Derives the ids of steps, and lets a job that needs no marks begin its next step by itself (rules W1 and W18).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::{Steps, text};
+use crate::format::causes::{Work, WorkItem};
 use crate::format::record::RecordKey;
-use crate::format::steps::{SEED, UNMARKED};
+use crate::format::steps::{SEED, UNMARKED, kept_map_of, map_of, step_row};
 use crate::lock;
 use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::limits::MAX_STEPS;
+use crate::wire::causes::Cause;
 use crate::wire::encode;
 
 /// What the ids of a job's steps are derived from, apart from their names.
@@ -27,6 +32,54 @@ impl IdPrefix {
         let digest = digest.finalize();
         let half = digest.first_chunk().expect("a digest has 32 bytes");
         format!("{:032x}", u128::from_be_bytes(*half))
+    }
+}
+
+impl Attempt {
+    fn new_seed(&self) -> Bytes {
+        format!("{:016x}", self.id.0).into()
+    }
+
+    /// The cause of the calls of a step that has begun. Without the step's `name`, their receipts last until the job ends.
+    pub(crate) fn cause_of_step(
+        &self,
+        entity: Option<RecordKey>,
+        id: &str,
+        name: Option<&str>,
+    ) -> Arc<Cause> {
+        let seed = lock(&self.stored).seed.clone();
+        let item = WorkItem::Step {
+            job: self.name.clone(),
+            seed: seed.unwrap_or_else(|| self.new_seed()).into(),
+            step: name.map(str::to_owned),
+        };
+        let is_upgraded = self
+            .node
+            .cluster()
+            .is_ok_and(|cluster| cluster.is_upgraded());
+        Cause::of_step(id, entity.map(|entity| Work { entity, item }), is_upgraded)
+    }
+}
+
+impl Reader<'_> {
+    /// Rule E42: whether the job with this seed exists or is kept, and the step has no result.
+    pub(crate) async fn can_step_run(
+        &self,
+        job: &str,
+        seed: &[u8],
+        step: Option<&str>,
+    ) -> Result<bool, Error> {
+        let kept = (!mutated(Mutant::KeptJobLosesReceipts)).then(|| kept_map_of(job));
+        for map in [map_of(job)].into_iter().chain(kept) {
+            let stored = self.one_row(&map, SEED).await?;
+            if stored.is_some_and(|stored| stored.data == seed) {
+                return Ok(match step {
+                    Some(step) => self.one_row(&map, &step_row(step)).await?.is_none(),
+                    None => true,
+                });
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -72,7 +125,7 @@ impl Steps<'_> {
         if let Some(seed) = self.get(&attempt.name, SEED).await? {
             return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
         }
-        let seed = text(format!("{:016x}", attempt.id.0));
+        let seed = text(attempt.new_seed());
         self.put(&attempt.name, SEED, seed.clone())?;
         Ok(seed.data)
     }
