@@ -2,6 +2,7 @@
 //!
 //! The node that serves the page queries all other nodes, and sends updates as server-sent events.
 
+pub(crate) mod node;
 mod view;
 
 use std::collections::BTreeMap;

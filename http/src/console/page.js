@@ -70,7 +70,7 @@ const rounded = (rate) => (rate < 10 ? rate.toFixed(1) : Math.round(rate));
 /** How many running nodes have each version of the application, if they differ. */
 function rollout() {
   const counts = new Map();
-  for (const node of view.nodes.filter((node) => !is_gone(node) && node.kind !== 'NonMember')) {
+  for (const node of view.nodes.filter((node) => !node.is_silent && node.kind !== 'NonMember')) {
     counts.set(node.version, (counts.get(node.version) ?? 0) + 1);
   }
   const parts = [...counts].map(([version, count]) => (version === null ? `${count} without a version` : `${count} on ${version}`));
@@ -84,7 +84,7 @@ function warnings() {
 }
 
 function summary() {
-  const silent = view.nodes.filter((node) => is_gone(node) && node.shards > 0);
+  const silent = view.nodes.filter((node) => node.is_silent && node.shards > 0);
   if (!view.leader) return ['bad', 'There is no leader.'];
   if (view.map.pending) {
     const why = view.moving ? `: ${view.moving.reason}` : '';
@@ -96,20 +96,6 @@ function summary() {
   if (view.quorum_risk) return ['busy', `All shards are served, but ${view.quorum_risk}.${warnings()}`];
   if (view.frozen) return ['busy', `All shards are served. An operator has frozen them.${warnings()}`];
   return [warnings() ? 'busy' : '', `All shards are served.${warnings()}`];
-}
-
-const is_gone = (node) => node.state === 'failed' || node.state === 'left' || !node.said;
-
-function condition(node) {
-  if (node.state === 'left') return 'has left';
-  if (is_gone(node)) return 'does not answer';
-  if (node.state === 'leaving') return 'is leaving';
-  if (node.waits_for) return 'waits: see details';
-  if (node.cordon) return node.cordon;
-  if (!node.ready) return 'its service is not ready';
-  if (node.said !== 'operational') return node.said;
-  if (node.warnings.length) return `${node.shards} shards, with warnings`;
-  return `${node.shards} shards`;
 }
 
 function draw_cards() {
@@ -125,15 +111,15 @@ function draw_cards() {
     card.worker = node.worker ?? 0;
     const role = node.role === 'unknown' ? 'not a member' : node.role;
     text(card.role, node.version === null ? role : `${role} · ${node.version.slice(0, 12)}`);
-    text(card.said, condition(node));
-    const load = is_gone(node) ? null : rate('served', [node]);
+    text(card.said, node.tone === 'good' ? `${node.shards} shards` : node.condition);
+    const load = node.is_silent ? null : rate('served', [node]);
     text(card.load, load === null ? '' : `${rounded(load)}/s`);
-    card.root.classList.toggle('gone', is_gone(node));
-    card.root.classList.toggle('busy', !is_gone(node) && (node.said !== 'operational' || !!node.cordon || node.warnings.length > 0));
+    card.root.classList.toggle('gone', node.is_silent);
+    card.root.classList.toggle('busy', !node.is_silent && node.tone !== 'good');
     card.root.classList.toggle('chosen', node.name === chosen);
     card.root.dataset.console = node.console ?? '';
     card.longest = Math.max(card.longest, node.lease_left_ms);
-    card.lease.style.width = `${is_gone(node) ? 0 : (node.lease_left_ms / card.longest) * 100}%`;
+    card.lease.style.width = `${node.is_silent ? 0 : (node.lease_left_ms / card.longest) * 100}%`;
     draw_acts(card, node);
   }
   const many = view.nodes.length > 12;
@@ -190,14 +176,14 @@ function draw_details() {
   if (!node) return;
   text(byId('who'), node.name);
   const facts = [
-    ['State', is_gone(node) ? condition(node) : node.said],
+    ['State', node.condition],
     ['Role', node.role],
     ...(node.version === null ? [] : [['Version', node.version]]),
-    ['Address', node.addr],
+    ['Address', node.address],
     ['Incarnation', node.boot],
     ['Shards', node.shards],
     ['Capacity', node.capacity],
-    ['Lease left', is_gone(node) ? '–' : `${node.lease_left_ms} ms`],
+    ['Lease left', node.is_silent ? '–' : `${node.lease_left_ms} ms`],
     ['Served', node.traffic ? `${node.traffic.served} requests` : '–'],
     ['Forwarded', node.traffic ? `${node.traffic.forwarded} calls` : '–'],
     ['Failed', node.traffic ? `${node.traffic.failed} calls` : '–'],
@@ -276,7 +262,7 @@ function show() {
   text(line, words);
   text(byId('cluster'), view.cluster);
   document.title = `${view.cluster}: ${words}`;
-  const up = view.nodes.filter((node) => !is_gone(node)).length;
+  const up = view.nodes.filter((node) => !node.is_silent).length;
   text(byId('up'), up === view.nodes.length ? up : `${up} of ${view.nodes.length}`);
   text(byId('leader'), view.leader ?? 'none');
   text(byId('tolerance'), view.fault_tolerance ?? '–');

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use funk::ids::{LogIndex, MemberKind, Term};
-use funk::status::{EntityCounts, MemberStatus};
-use funk::{
-    Cluster, Cordon, MapChange, MemberState, NodeId, NodeState, NodeStatus, PhaseTimes, Role,
-    ShardId, ShardMap, ShardMove, TrafficCounts,
-};
+use funk::status::MemberStatus;
+use funk::{Cluster, MapChange, NodeId, PhaseTimes, ShardId, ShardMap, ShardMove, TrafficCounts};
 use serde::Serialize;
+
+use super::node::NodeSummary;
 
 /// Changes of the map that the page lists.
 const CHANGES: usize = 30;
@@ -63,32 +62,22 @@ struct Change {
 
 #[derive(Serialize)]
 struct Node {
-    name: NodeId,
+    #[serde(flatten)]
+    summary: NodeSummary,
     boot: String,
-    addr: String,
     kind: MemberKind,
-    role: Role,
-    /// By gossip.
-    state: MemberState,
-    /// As the node itself reports it; `None` if it does not respond.
-    said: Option<NodeState>,
     worker: Option<u16>,
-    shards: usize,
     capacity: u32,
-    version: Option<String>,
-    cordon: Option<Cordon>,
-    ready: bool,
     lease_left_ms: u64,
     waits_for: Option<String>,
     warnings: Vec<String>,
     traffic: Option<TrafficCounts>,
-    entities: Option<EntityCounts>,
     console: Option<String>,
 }
 
 pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static str>>) -> View {
     // First, because it waits up to a second for a dead node, and the map may change meanwhile.
-    let (mut statuses, _) =
+    let (statuses, _) =
         tokio::join!(biased; cluster.statuses(), cluster.collect_phase_times(CHANGES));
     // The cards' counts come from the status and the squares from the map, so both must describe the same map.
     let (status, map) = loop {
@@ -100,10 +89,19 @@ pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static st
     let history = cluster.history();
     let consoles = status.endpoints.get(ENDPOINT);
     let node = |member: &MemberStatus| {
-        let console = consoles.and_then(|consoles| consoles.get(&member.node));
+        // A newer incarnation than the one that gossip knows counts as present too.
+        let own = statuses.get(&member.node);
         Node {
-            version: status.app_versions.get(&member.node).cloned(),
-            ..describe(member, statuses.remove(&member.node), console.cloned())
+            summary: NodeSummary::new(member, &status, own),
+            boot: member.boot.to_string(),
+            kind: member.kind,
+            worker: member.worker.map(|worker| worker.0),
+            capacity: member.capacity,
+            lease_left_ms: own.map_or(0, |own| own.lease_left_ms),
+            waits_for: own.and_then(|own| own.waits_for.clone()),
+            warnings: own.map(|own| own.warnings.clone()).unwrap_or_default(),
+            traffic: own.map(|own| own.traffic),
+            console: consoles.and_then(|consoles| consoles.get(&member.node).cloned()),
         }
     };
     let nodes: Vec<Node> = status.members.iter().map(node).collect();
@@ -135,32 +133,6 @@ pub(super) async fn of(cluster: &Cluster, acts: BTreeMap<NodeId, Vec<&'static st
             runs: runs(&map),
         },
         acts,
-    }
-}
-
-fn describe(member: &MemberStatus, said: Option<NodeStatus>, console: Option<String>) -> Node {
-    // A newer incarnation than the one that gossip knows counts as present too.
-    let said = said.as_ref();
-    Node {
-        name: member.node.clone(),
-        boot: member.boot.to_string(),
-        addr: member.addr.to_string(),
-        kind: member.kind,
-        role: member.role,
-        state: member.state,
-        said: said.map(|said| said.state),
-        worker: member.worker.map(|worker| worker.0),
-        shards: member.shards,
-        capacity: member.capacity,
-        version: None,
-        cordon: member.cordon,
-        ready: member.ready,
-        lease_left_ms: said.map_or(0, |said| said.lease_left_ms),
-        waits_for: said.and_then(|said| said.waits_for.clone()),
-        warnings: said.map(|said| said.warnings.clone()).unwrap_or_default(),
-        traffic: said.map(|said| said.traffic),
-        entities: said.and_then(|said| said.entities.clone()),
-        console,
     }
 }
 

@@ -8,7 +8,7 @@ pub mod proxy;
 pub mod status;
 
 #[cfg(feature = "health")]
-pub use crate::console::Stage;
+pub use crate::console::{Stage, node::NodeSummary};
 pub use crate::streams::scanner::Scanner;
 pub use crate::streams::stalled_clients::{Stall, StreamTasks, set_waiting};
 

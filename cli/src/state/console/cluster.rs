@@ -9,6 +9,7 @@ use axum::response::Response;
 use funk::health::Effect;
 use funk::status::MemberStatus;
 use funk::{MemberState, NodeId, NodeStatus};
+use funk_http::internal::NodeSummary;
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_ok};
 use serde::Serialize;
@@ -142,19 +143,8 @@ fn summarize(session: &Session, first: &NodeStatus, reports: &[Report]) -> Value
     for (name, problem) in &mut problems {
         problem.first_seen_ms = *first_seen_ms.entry(name.clone()).or_insert_with(now_ms);
     }
-    let nodes = reports.iter().map(|(member, status)| {
-        json!({
-            "name": member.node,
-            "address": member.addr,
-            "state": member.state,
-            "role": member.role,
-            "shards": member.shards,
-            "cordon": member.cordon,
-            "version": first.app_versions.get(&member.node),
-            "is_ready": status.as_ref().ok().map(|status| status.ready().is_ok()),
-            "entities": status.as_ref().ok().and_then(|status| status.entities.as_ref()),
-        })
-    });
+    let nodes = reports.iter();
+    let nodes = nodes.map(|(member, own)| NodeSummary::new(member, first, own.as_ref().ok()));
     let mut statuses = reports.iter().flat_map(|(_, status)| status);
     json!({
         "name": first.cluster,

@@ -71,6 +71,19 @@ fn e41_no_page_or_command_shows_a_secret_without_an_operators_certificate() {
     };
     let pages = "/status /metrics /livez /readyz /settledz /console".split(' ');
     let mut shown = Vec::from_iter(pages.map(|path| get(path).read().text()));
+    // The page without a login has counts for each kind, and none of the operator's views.
+    let top = || get("/console/top").read().text();
+    shown.push(until(top, |top| top.contains(r#""kind":"proxy""#)));
+    for view in [
+        "keys",
+        "jobs?list=active",
+        "inboxes",
+        "entity?kind=proxy&key=s3cret-key",
+    ] {
+        for folder in ["/api", "/console", "/console/api"] {
+            assert_eq!(get(&format!("{folder}/{view}")).read().status(), 404);
+        }
+    }
     let mut console = get("/console/live");
     let event = || console.read_to("}\n").unwrap();
     shown.push(until(event, |event| event.contains("jobs fail")));

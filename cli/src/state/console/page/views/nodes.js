@@ -15,15 +15,8 @@ const ACTIONS = {
   restart: ['Restart', 'A running node first hands its keys over. It then starts with your current code.'],
 };
 
-function health({ state, is_ready: isReady }) {
-  if (state === 'failed' || state === 'suspect') return badge('bad', 'Down');
-  if (state === 'leaving') return badge('warn', 'Leaving');
-  if (isReady === null) return badge('warn', 'Unreachable');
-  return isReady ? badge('good', 'Serves') : badge('bad', 'Does not serve');
-}
-
 function members(cluster) {
-  const row = (node) => [h('strong', node.name), health(node), [node.role, node.cordon && `, ${node.cordon}`, node.version && `, version ${node.version}`], node.address, number(node.shards)];
+  const row = (node) => [h('strong', node.name), badge(node.tone, node.condition), [node.role, node.version && `, version ${node.version}`], node.address, number(node.shards)];
   const tolerance = cluster.fault_tolerance;
   const remark = tolerance !== null && (tolerance ? `${count(tolerance, 'more voter')} may fail` : 'the cluster stops if a voter fails');
   return section('nodes', ['Nodes', remark], table(['Node', 'State', 'Role', 'Address', 'Shards#'], cluster.nodes.map(row)));
