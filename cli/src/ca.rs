@@ -11,7 +11,7 @@ use funk_quic::{Authority, Issued, PeerName, Validity};
 
 use crate::arguments::node_name;
 use crate::failure::Failure;
-use crate::hints::quote;
+use crate::hints::command;
 use crate::write_out;
 
 const EXAMPLES: &str = "\
@@ -121,8 +121,8 @@ fn init(dir: &Path, force: bool, validity: Validity) -> Result<Vec<String>, Fail
         "certificates issued by the old authority are then no longer accepted",
     )?;
     lines.push(format!(
-        "next: issue certificates with `funk ca issue {} NAME`",
-        quote(&dir.to_string_lossy())
+        "next: issue certificates with `{}`",
+        command(&["ca", "issue"], &[&dir.to_string_lossy(), "NAME"])
     ));
     Ok(lines)
 }
@@ -143,9 +143,9 @@ fn issue(
     }
     if !layout.authority_key().exists() {
         return Err(Failure::error(format!(
-            "{} does not exist: create an authority with `funk ca init {}`",
+            "{} does not exist: create an authority with `{}`",
             layout.authority_key().display(),
-            quote(&dir.to_string_lossy())
+            command(&["ca", "init"], &[&dir.to_string_lossy()])
         )));
     }
     files::check_secret(&layout.authority_key()).map_err(Failure::error)?;

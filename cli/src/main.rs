@@ -66,6 +66,9 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 #[derive(Parser)]
 #[command(name = "funk", version = VERSION.as_str(), arg_required_else_help = true)]
 struct Program {
+    /// Read all further arguments as percent-encoded, such as a key with a line break: a%0Ab
+    #[arg(long = "encoded")]
+    _encoded: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -126,10 +129,16 @@ enum Command {
 
 /// Parses the command line. Flags that the proxy requires may come from its variables or its file instead.
 fn parse_command() -> Result<Command, Failure> {
-    let words: Vec<OsString> = std::env::args_os().collect();
+    let words = hints::encoding::decode(std::env::args_os().collect());
+    let words: Vec<OsString> = words.unwrap_or_else(|failure| {
+        exit_with(&clap::Error::raw(
+            ErrorKind::InvalidUtf8,
+            failure.message + "\n",
+        ))
+    });
     let is_proxy = words.get(1).is_some_and(|word| word == "proxy");
     match Program::try_parse_from(&words) {
-        Ok(Program { command }) if !is_proxy => Ok(command),
+        Ok(Program { command, .. }) if !is_proxy => Ok(command),
         Err(error) if !is_proxy || error.kind() == ErrorKind::DisplayHelp => exit_with(&error),
         _ => proxy::settings::complete(&words[2..])
             .map(|arguments| Command::Proxy(Box::new(arguments))),

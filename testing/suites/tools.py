@@ -17,6 +17,8 @@ DEBIAN = {
     "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu",
     "chromium": "chromium",
     "curl": "curl",
+    "dash": "dash",
+    "fish": "fish",
     "ip": "iproute2",
     "nft": "nftables",
     "nginx": "nginx-light",
@@ -32,6 +34,7 @@ DEBIAN = {
     "systemd-analyze": "systemd",
     "tc": "iproute2",
     "wrk": "wrk",
+    "zsh": "zsh",
 }
 # Programs of which Debian has no package: that of conda-forge, and the program's own page.
 CONDA = {

@@ -2,16 +2,17 @@
 //!
 //! A message has a command in backticks, without the flags that reach the cluster: the nodes, which write many of them, do not know those.
 
+pub(crate) mod encoding;
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 
 use clap::CommandFactory;
 
 use crate::Program;
+use encoding::FLAG;
 
 /// How this process has reached its cluster.
 static CONNECTION: OnceLock<Connection> = OnceLock::new();
@@ -42,33 +43,40 @@ pub(crate) fn complete(message: &str) -> String {
     }
 }
 
-/// A word for a shell. It has no backtick, and nothing that the output would escape.
-pub(crate) fn quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "@%+=:,./-_".contains(c);
-    let is_literal =
-        |c: char| c != '`' && (c.is_ascii_graphic() || c == ' ' || c.is_alphanumeric());
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    if word.chars().all(is_literal) {
-        return format!("'{}'", word.replace('\'', r"'\''"));
-    }
-    let mut quoted = "$'".to_owned();
-    for byte in word.bytes() {
-        match char::from(byte) {
-            c if c == ' ' || is_plain(c) => quoted.push(c),
-            _ => write!(quoted, r"\x{byte:02x}").expect("a string takes anything"),
-        }
-    }
-    quoted + "'"
+fn is_plain(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "@%+=:,./-_".contains(c)
 }
 
-/// Quotes the operands of a command. They must come last, because one that looks like a flag needs `--` before it.
-pub(crate) fn operands(words: &[&str]) -> String {
-    let end_of_flags = words.iter().any(|word| word.starts_with('-'));
-    let end_of_flags = end_of_flags.then(|| "--".to_owned());
-    let quoted = words.iter().map(|word| quote(word));
-    Vec::from_iter(end_of_flags.into_iter().chain(quoted)).join(" ")
+/// A word as sh, bash, zsh and fish all read it. Text that a user may have chosen needs [`command`].
+pub(crate) fn quote(word: &str) -> String {
+    // Zsh expands a leading `=`, and fish `%self`.
+    if !word.is_empty() && word.chars().all(is_plain) && !word.starts_with(['=', '%']) {
+        return word.to_owned();
+    }
+    // Fish also reads a backslash within quotes as an escape.
+    let inner = word.chars().map(|c| match c {
+        '\'' | '\\' => format!(r"'\{c}'"),
+        c => c.to_string(),
+    });
+    format!("'{}'", String::from_iter(inner))
+}
+
+/// A command of this program, quoted for a shell. The operands come last, after `--` if one looks like a flag.
+pub(crate) fn command(words: &[&str], operands: &[&str]) -> String {
+    let end_of_flags = operands.iter().any(|word| word.starts_with('-'));
+    let words = [words, end_of_flags.then_some("--").as_slice(), operands].concat();
+    match words.iter().any(|word| encoding::is_needed(word)) {
+        true => format!("funk {FLAG} {}", join(&words, true)),
+        false => format!("funk {}", join(&words, false)),
+    }
+}
+
+fn join(words: &[impl AsRef<str>], is_encoded: bool) -> String {
+    let quoted = words.iter().map(|word| match is_encoded {
+        true => quote(&encoding::encode(word.as_ref())),
+        false => quote(word.as_ref()),
+    });
+    Vec::from_iter(quoted).join(" ")
 }
 
 impl Connection {
@@ -89,7 +97,8 @@ impl Connection {
     /// `None` if the command needs none, has them, or is only named.
     fn with_flags(&self, text: &str) -> Option<String> {
         let (program, words) = (Program::command(), Vec::from_iter(text.split(' ')));
-        let (mut command, mut depth) = (&program, 1);
+        let is_encoded = words.get(1) == Some(&FLAG);
+        let (mut command, mut depth) = (&program, 1 + usize::from(is_encoded));
         while let Some(inner) = words
             .get(depth)
             .and_then(|word| command.find_subcommand(word))
@@ -117,7 +126,7 @@ impl Connection {
             .any(|it| *it == *addresses);
         let connect = (!is_default).then(|| ["--connect".to_owned(), addresses]);
         let flags = connect.iter().flatten().chain(&self.flags);
-        let flags = Vec::from_iter(flags.map(|word| quote(word)));
+        let flags = Vec::from_iter(flags.map(|word| join(&[word], is_encoded)));
         // No flag may follow `--`.
         let (before, after) = words.split_at(match words.contains(&"--") {
             true => depth,

@@ -30,6 +30,10 @@ fn a_command_gets_the_flags_that_it_takes() {
         connection.complete("see `funk status`, `x` or `funk state get a -- -b`"),
         format!("see `funk status {one}`, `x` or `funk state get {all} a -- -b`")
     );
+    assert_eq!(
+        connection.complete(&format!("`{}`", command(&["state", "get"], &["a", "b'"]))),
+        "`funk --encoded state get a b%27 --connect '%5B::1%5D:1,n2:2' --tls my%20certs`"
+    );
     let others = "`funk state import` runs, `funk ca init d`, `funk status --connect a:1`, `funk ";
     assert_eq!(connection.complete(others), others);
     let default = Connection {
@@ -44,14 +48,45 @@ fn a_command_gets_the_flags_that_it_takes() {
 
 #[cfg(unix)]
 #[test]
-fn a_shell_reads_a_quoted_word_as_it_was() {
-    let words = ["ann", "", "a b", "it's", "$x;*\\", "é", "`a`\n\u{202e}'f"];
-    let script = format!("printf '%s|' {}", operands(&words));
-    assert!(!script.contains(['`', '\n', '\u{202e}']), "{script}");
-    let output = std::process::Command::new("bash")
-        .args(["-c", &script])
-        .output();
-    assert_eq!(output.unwrap().stdout, (words.join("|") + "|").as_bytes());
+fn each_shell_passes_a_word_on_as_it_was() {
+    let words = [
+        "ann",
+        "",
+        "a b",
+        "=ls",
+        "%self",
+        "é",
+        "it's",
+        "\\'; exit 1; #",
+        "-$x%41",
+        "`a`\n\u{202e}'f",
+    ];
+    let mut shells = 0;
+    for shell in ["sh", "bash", "zsh", "fish"] {
+        let passed = |arguments: &str| {
+            let script = format!(r"printf '%s|' funk {arguments}");
+            let output = std::process::Command::new(shell)
+                .args(["-c", &script])
+                .output();
+            let text = String::from_utf8(output.ok()?.stdout).unwrap();
+            Some(Vec::from_iter(text.split_terminator('|').map(Into::into)))
+        };
+        // The console's check installs all four.
+        if passed("").is_none() {
+            continue;
+        }
+        shells += 1;
+        for word in words {
+            let command = command(&["get"], &[word]);
+            assert!(!command.contains(['`', '\n', '\u{202e}', ';']), "{command}");
+            let decoded = encoding::decode(passed(&command["funk".len()..]).unwrap())
+                .ok()
+                .unwrap();
+            assert_eq!(decoded.last().unwrap(), word, "{shell}: {command}");
+            assert_eq!(passed(&quote(word)).unwrap(), ["funk", word], "{shell}");
+        }
+    }
+    assert!(shells >= 2);
 }
 
 fn sources() -> Vec<PathBuf> {

@@ -61,8 +61,8 @@ pub(super) async fn get(
     else {
         all.check_kind(kind).await?;
         return Err(Failure::error(format!(
-            "there is no {kind} {name:?}; `funk state list {}` shows the keys",
-            crate::hints::operands(&[kind])
+            "there is no {kind} {name:?}; `{}` shows the keys",
+            crate::hints::command(&["state", "list"], &[kind])
         )));
     };
     if revision.is_none() {

@@ -7,7 +7,7 @@ use funk_state::import::{ImportError, Options, Phase, Progress, Refusal, Refused
 
 use super::shards::Shards;
 use crate::failure::Failure;
-use crate::hints::operands;
+use crate::hints::command;
 use crate::output::errln;
 
 #[derive(Args, Debug)]
@@ -110,8 +110,11 @@ fn describe_refused(refused: &RefusedKey) -> String {
     } = refused;
     let next_step = match refusal {
         Refusal::Changed => format!(
-            "Print it again with `funk state get {}`, and repeat your edit if it is missing",
-            operands(&[&entity.kind, entity.key.as_deref().unwrap_or("KEY")])
+            "Print it again with `{}`, and repeat your edit if it is missing",
+            command(
+                &["state", "get"],
+                &[&entity.kind, entity.key.as_deref().unwrap_or("KEY")]
+            )
         ),
         Refusal::TooLarge => "Edit it in smaller steps, or stop its requests first".to_owned(),
         Refusal::OlderOwner => {

@@ -1,24 +1,35 @@
-//! `funk state retry` and `cancel` for all jobs that match a filter.
+//! `funk state retry` and `cancel` for listed jobs. A job that has moved on since is left alone (rule W22).
 
 use std::num::NonZeroU32;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
 use funk::runtime::Environment;
-use funk_state::{EntityClient, Error};
+use funk_state::internal::{JobRepair, repair_listed_job};
+use funk_state::{EntityClient, Error, Exported};
 use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
-use super::jobs::{Details, Filter, Job, State};
+use super::job_selection::{Filter, Listed, State};
 use super::shards::{IN_FLIGHT, Item, Items, Shards};
 use crate::failure::Failure;
 
 pub(super) const ABORT_REASON: &str = "an operator has cancelled the job";
+pub(super) const NO_REVISION: &str = "nothing was changed, because a node of 0.1.4 cannot check that a job is still as it was listed. \
+    Finish the upgrade and list the jobs again, or name a job by its kind, its key and --job";
 /// How late a turn may be without delaying the next. Timers are too coarse for high rates otherwise.
 const SLACK: Duration = Duration::from_millis(20);
 
 #[derive(Args, Debug)]
 pub(super) struct Bulk {
+    /// With a kind, a key and --job: change the job only if it still has this revision, from `funk state jobs --json`
+    #[arg(long, requires_all = ["key", "job"])]
+    pub(super) revision: Option<String>,
+    /// Change only the jobs in this file that are still as it lists them; it has lines of `funk state jobs --json`
+    #[arg(long, value_name = "FILE", conflicts_with = "key")]
+    listed: Option<PathBuf>,
     /// Print the jobs that match, and change nothing
     #[arg(long, conflicts_with = "key")]
     dry_run: bool,
@@ -42,7 +53,7 @@ pub(super) enum Repair {
 struct Counts {
     matched: usize,
     changed: usize,
-    /// Those that were no longer there as they had been listed.
+    /// Those that had moved on since they were listed.
     skipped: usize,
 }
 
@@ -70,17 +81,54 @@ impl Repair {
         Err(Failure::bad_arguments(problem))
     }
 
-    /// Returns whether the job was still there.
-    async fn apply(self, entities: &EntityClient, job: &Job) -> Result<bool, Error> {
-        let (entity, name) = job.subject();
-        let kind = &entity.kind;
-        let key = entity.key_bytes().expect("a listed entity has a key");
-        match (&job.details, self) {
-            (Details::Failed(failed), Self::Retry) => entities.resume_failed_job(failed).await,
-            (Details::Failed(failed), _) => entities.discard_failed_job(failed).await,
-            (_, Self::Retry) => entities.retry_job(kind, key, name).await,
-            (_, Self::Cancel) => entities.cancel_job(kind, key, name).await,
-            (_, Self::Compensate) => entities.abort_job(kind, key, name, ABORT_REASON).await,
+    /// Fails unless the owners can check all these jobs, so that none is changed unchecked.
+    pub(super) fn check_all(self, jobs: &[Listed]) -> Result<(), Failure> {
+        jobs.iter()
+            .try_for_each(|job| self.check(Some(job.state)))?;
+        match jobs.iter().all(|job| job.revision.is_some()) {
+            true => Ok(()),
+            false => Err(Failure::error(NO_REVISION)),
+        }
+    }
+
+    /// Returns whether the job still had this revision.
+    pub(super) async fn apply(
+        self,
+        entities: &EntityClient,
+        job: (&str, Bytes, &str),
+        revision: &str,
+    ) -> Result<bool, Error> {
+        let repair = match self {
+            Self::Retry => JobRepair::Retry,
+            Self::Cancel => JobRepair::Cancel,
+            Self::Compensate => JobRepair::Abort(ABORT_REASON.to_owned()),
+        };
+        repair_listed_job(entities, job, revision, repair).await
+    }
+
+    async fn apply_to_listed(self, entities: &EntityClient, job: &Listed) -> Result<bool, Error> {
+        let key = key_of(job).expect("a listed job has a key");
+        let revision = job.revision.as_deref().unwrap_or_default();
+        self.apply(entities, (&job.kind, key, &job.job), revision)
+            .await
+    }
+
+    /// For a command with `--revision`.
+    pub(super) async fn run_one(
+        self,
+        entities: &EntityClient,
+        job: (&str, Bytes, &str),
+        revision: &str,
+    ) -> Result<u8, Failure> {
+        match self
+            .apply(entities, job, revision)
+            .await
+            .map_err(Failure::error)?
+        {
+            true => crate::write_out([format!("the job was {}", self.verb())]),
+            false => Err(Failure::error(
+                "nothing was changed, because the job has moved on since it had this revision; see `funk state jobs`",
+            )),
         }
     }
 
@@ -88,7 +136,7 @@ impl Repair {
     pub(super) fn apply_all<'a>(
         self,
         entities: &'a EntityClient,
-        jobs: &'a [Job],
+        jobs: &'a [Listed],
         rate: NonZeroU32,
     ) -> Items<'a, bool> {
         let environment = Environment::current();
@@ -103,13 +151,43 @@ impl Repair {
                 number
             }
         });
-        let repairs = paced.map(move |number| self.apply(entities, &jobs[number]));
+        let repairs = paced.map(move |number| self.apply_to_listed(entities, &jobs[number]));
         repairs.buffer_unordered(IN_FLIGHT).boxed()
     }
 }
 
 fn count(jobs: usize) -> String {
     format!("{jobs} job{}", if jobs == 1 { "" } else { "s" })
+}
+
+fn key_of(job: &Listed) -> Option<Bytes> {
+    let mut entity = Exported::default();
+    (entity.key, entity.key_hex) = (job.key.clone(), job.key_hex.clone());
+    entity.key_bytes()
+}
+
+/// The jobs of a file that match, each with its line.
+fn read_listed(path: &Path, filter: &Filter) -> Result<Vec<(Listed, String)>, Failure> {
+    let failure = |why: String| Failure::error(format!("--listed {}: {why}", path.display()));
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        failure(format!(
+            "{error}. The console writes this file on its own machine. Without --listed, the command changes all jobs that match when it runs"
+        ))
+    })?;
+    let mut jobs = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let job = serde_json::from_str(line).ok();
+        let job = job.filter(|job| key_of(job).is_some());
+        let job = job.ok_or_else(|| {
+            failure(format!(
+                "line {number} is no line of `funk state jobs --json`"
+            ))
+        })?;
+        if filter.matches(&job) {
+            jobs.push((job, line.to_owned()));
+        }
+    }
+    Ok(jobs)
 }
 
 impl Bulk {
@@ -120,12 +198,21 @@ impl Bulk {
         filter: &Filter,
         repair: Repair,
     ) -> Result<u8, Failure> {
-        repair.check(filter.state())?;
-        let (jobs, verb) = (filter.collect(all).await?, repair.verb());
+        let (jobs, lines): (Vec<Listed>, Vec<String>) = match &self.listed {
+            Some(path) => read_listed(path, filter)?.into_iter().unzip(),
+            None => {
+                repair.check(filter.state())?;
+                let jobs = filter.collect(all).await?.into_iter();
+                jobs.map(|job| (Listed::from(&job), job.line(self.json)))
+                    .unzip()
+            }
+        };
+        let verb = repair.verb();
         if self.dry_run {
             let summary = (!self.json).then(|| format!("{} would be {verb}", count(jobs.len())));
-            return crate::write_out(jobs.iter().map(|job| job.line(self.json)).chain(summary));
+            return crate::write_out(lines.into_iter().chain(summary));
         }
+        repair.check_all(&jobs)?;
         let bar = super::progress(Some(jobs.len() as u64), "{wide_bar} {pos} of {len} jobs");
         let mut results = repair.apply_all(all.entities, &jobs, self.rate);
         let mut counts = Counts {
@@ -150,8 +237,8 @@ impl Bulk {
             (true, _) => crate::output::json(&counts),
             (false, 0) => format!("{verb} {}", count(counts.changed)),
             (false, skipped) => format!(
-                "{} jobs were {verb}, and {skipped} had changed meanwhile",
-                counts.changed
+                "{verb} {}, and left {skipped} alone that had moved on",
+                count(counts.changed)
             ),
         }])
     }

@@ -27,6 +27,9 @@ pub(super) struct Options {
     /// Return all numbers of this limit to those of the program
     #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "numbers"])]
     unset: Option<String>,
+    /// End the pause of this limit; the overrides from before it apply again
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "numbers", "unset"])]
+    resume: Option<String>,
     /// Print a line of JSON for each limit
     #[arg(long)]
     json: bool,
@@ -46,14 +49,18 @@ pub(super) fn rate(text: &str) -> Result<Rate, String> {
 impl Options {
     pub(super) async fn run(&self, entities: &EntityClient) -> Result<u8, Failure> {
         let mut limits = entities.step_limits().await.map_err(Failure::error)?;
-        if let Some(name) = self.set.as_ref().or(self.unset.as_ref()) {
+        if let Some(name) = [&self.set, &self.unset, &self.resume]
+            .into_iter()
+            .flatten()
+            .next()
+        {
             self.change(entities, name, &limits).await?;
             limits = entities.step_limits().await.map_err(Failure::error)?;
             limits.retain(|limit| limit.name == *name);
         }
         match self.json {
             true => crate::write_out(limits.iter().map(crate::output::json)),
-            false if limits.is_empty() && self.unset.is_some() => {
+            false if limits.is_empty() && (self.unset.is_some() || self.resume.is_some()) => {
                 crate::write_out(["the override is removed"])
             }
             false if limits.is_empty() => {
@@ -72,6 +79,10 @@ impl Options {
         if self.unset.is_some() {
             check_name(name, known).map_err(Failure::error)?;
             return entities.reset_limit(name).await.map_err(Failure::error);
+        }
+        if self.resume.is_some() {
+            check_name(name, known).map_err(Failure::error)?;
+            return entities.resume_limit(name).await.map_err(Failure::error);
         }
         if !self.allow_unknown {
             check_name(name, known).map_err(|text| {

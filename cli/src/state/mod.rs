@@ -7,11 +7,13 @@ mod compact;
 mod connection;
 pub(crate) mod console;
 mod entities;
+mod error_patterns;
 mod failing;
 mod import;
 mod indexes;
 mod input;
 mod job_repairs;
+mod job_selection;
 mod jobs;
 mod limits;
 mod rejected;
@@ -30,7 +32,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 use connection::Connection;
-use job_repairs::Repair;
+use job_repairs::{Bulk, Repair};
+use job_selection::Filter;
 use rejected::Action;
 use shards::{Shards, items};
 
@@ -167,7 +170,7 @@ enum Command {
         /// The key of that entity
         key: Option<String>,
         #[command(flatten)]
-        filter: jobs::Filter,
+        filter: Filter,
         /// Print each as a line of JSON
         #[arg(long)]
         json: bool,
@@ -198,14 +201,14 @@ enum Command {
     /// The results of a job's steps stay. A job that has failed for good and is kept is resumed.
     Retry {
         /// Name of the entity's kind
-        #[arg(requires = "key", required_unless_present_any = ["state", "failed", "of_kind", "job", "error"])]
+        #[arg(requires = "key", required_unless_present_any = ["state", "failed", "of_kind", "job", "error", "listed"])]
         kind: Option<String>,
         /// Its key
         key: Option<String>,
         #[command(flatten)]
-        filter: jobs::Filter,
+        filter: Filter,
         #[command(flatten)]
-        bulk: job_repairs::Bulk,
+        bulk: Bulk,
         #[command(flatten)]
         connection: Connection,
     },
@@ -230,14 +233,14 @@ enum Command {
         #[arg(long)]
         compensate: bool,
         /// Name of the entity's kind
-        #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed", "of_kind", "job", "error"])]
+        #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed", "of_kind", "job", "error", "listed"])]
         kind: Option<String>,
         /// Its key
         key: Option<String>,
         #[command(flatten)]
-        filter: jobs::Filter,
+        filter: Filter,
         #[command(flatten)]
-        bulk: job_repairs::Bulk,
+        bulk: Bulk,
         #[command(flatten)]
         connection: Connection,
     },
@@ -411,6 +414,13 @@ async fn execute(
         entities,
         count: shards,
     };
+    let repair = match command {
+        Command::Cancel {
+            compensate: true, ..
+        } => Repair::Compensate,
+        Command::Cancel { .. } => Repair::Cancel,
+        _ => Repair::Retry,
+    };
     let result = match command {
         Command::Get {
             kind, key, rows, ..
@@ -504,6 +514,30 @@ async fn execute(
         Command::Retry {
             kind: Some(kind),
             key: Some(key),
+            filter: Filter { job: Some(job), .. },
+            bulk: Bulk {
+                revision: Some(revision),
+                ..
+            },
+            ..
+        }
+        | Command::Cancel {
+            kind: Some(kind),
+            key: Some(key),
+            filter: Filter { job: Some(job), .. },
+            bulk: Bulk {
+                revision: Some(revision),
+                ..
+            },
+            ..
+        } => {
+            repair
+                .run_one(entities, (kind, key.clone().into(), job), revision)
+                .await
+        }
+        Command::Retry {
+            kind: Some(kind),
+            key: Some(key),
             filter,
             ..
         } => match &filter.job {
@@ -516,11 +550,10 @@ async fn execute(
                 "the message is retried now",
             ),
         },
-        Command::Retry { filter, bulk, .. } => bulk.run(all, filter, Repair::Retry).await,
         Command::Cancel {
             kind: Some(kind),
             key: Some(key),
-            filter: jobs::Filter { job: Some(job), .. },
+            filter: Filter { job: Some(job), .. },
             compensate,
             ..
         } => match compensate {
@@ -534,17 +567,7 @@ async fn execute(
                 "the job was cancelled",
             ),
         },
-        Command::Cancel {
-            filter,
-            bulk,
-            compensate,
-            ..
-        } => {
-            let repair = if *compensate {
-                Repair::Compensate
-            } else {
-                Repair::Cancel
-            };
+        Command::Retry { filter, bulk, .. } | Command::Cancel { filter, bulk, .. } => {
             bulk.run(all, filter, repair).await
         }
         Command::Discard {

@@ -4,7 +4,7 @@ import { chromium } from 'playwright-core';
 
 export const settings = JSON.parse(process.env.SETTINGS);
 /** Only a hang takes this long. */
-const TIMEOUT_MS = 120_000;
+export const TIMEOUT_MS = 120_000;
 const POLL_INTERVAL_MS = 100;
 const FLAGS = [
   '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync',
@@ -23,8 +23,16 @@ export async function open(browser, url, options = {}) {
   page.on('dialog', (dialog) => problems.push(dialog.message()));
   page.on('request', (request) => request.url().startsWith(`${origin}/`) || problems.push(request.url()));
   await page.goto(url);
+  // The page first asks whether the token is valid.
+  await page.locator('#top nav').waitFor();
   const visit = (view, parameters = {}) => page.goto(`${origin}/#/${view}?${new URLSearchParams(parameters)}`);
-  return Object.assign(page, { problems, visit });
+  /** Views share their lists, so only a reload is sure to read them anew. */
+  const load = async (...view) => {
+    await visit(...view);
+    await page.reload();
+    await settled(page);
+  };
+  return Object.assign(page, { problems, visit, load });
 }
 
 export async function until(what, attempt) {

@@ -1,53 +1,20 @@
 // Uses the console as an operator would. The tests share one cluster, and run in order.
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { get } from 'node:http';
-import { after, before, test } from 'node:test';
-import { launch, open, orderKeys, placeOrders, settings, settled, shop, until } from './browser.mjs';
+import { before, test } from 'node:test';
+import { orderKeys, placeOrders, settings, settled, shop, until } from './browser.mjs';
+import { dialogOf, follow, press, refreshUntil, runShown, sees, use } from './operator.mjs';
 
 const [PAID, UNPAID] = [orderKeys(1001, 50), orderKeys(2001, 3)];
 /** It has no slash or space, so it is also valid in the name of a map. */
 const MARKUP = '<img\'"src=x><b>$(false)<script>alert(1)';
 const ODD_KEY = `-${MARKUP} \u202e${'k'.repeat(900)}`;
 
-let browser;
 before(async () => {
-  browser = await launch();
   await placeOrders(PAID, { arePaid: true });
   await placeOrders(UNPAID, { arePaid: false });
 });
-after(() => browser?.close());
-
-/** A test on a new page. It also fails if a script throws, or if the page requests anything from elsewhere. */
-function use(name, url, act, options) {
-  test(name, async (t) => {
-    const page = await open(browser, url, options);
-    t.after(() => page.context().close());
-    await act(page);
-    assert.deepEqual(page.problems, []);
-  });
-}
-
-const sees = (page, selector, text) => page.locator(selector, { hasText: text }).first().waitFor();
-const press = (scope, name) => scope.getByRole('button', { name, exact: true }).first().click();
-const follow = (scope, name) => scope.getByRole('link', { name }).first().click();
-const dialogOf = (page) => page.getByRole('dialog');
-
-/** Costly lists refresh too seldom to wait for that. */
-function refreshUntil(page, what, holds) {
-  return until(what, async () => {
-    await press(page, 'Refresh');
-    await settled(page);
-    return holds();
-  });
-}
-
-/** Runs a command that the page shows, in a shell. */
-async function runShown(scope) {
-  const command = await scope.locator('.command code').last().textContent();
-  return execFileSync('bash', ['-c', `funk() { "$0" "$@"; }; ${command}`, settings.funk], { cwd: settings.folder, encoding: 'utf8' });
-}
 
 function callApi(url, method, path, headers = {}) {
   const { origin, hash } = new URL(url);
@@ -77,8 +44,8 @@ use('a console that only reads offers the command in place of a change', setting
   await press(page, 'Resume all…');
   await sees(page, 'dialog', '--allow-changes');
   assert.deepEqual(await dialogOf(page).locator('.buttons button').allTextContents(), ['Close']);
-  assert.match(await dialogOf(page).textContent(), /funk state retry --state failed --kind order --job fulfil --error 'Error: the carrier has responded with 503 for'/);
-  assert.equal(await callApi(settings.reader, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=cancel-job&job=fulfil`), 403);
+  assert.match(await dialogOf(page).textContent(), /funk state retry --state failed --kind order --job fulfil --step ship --error-pattern 'Error: the carrier has responded with 503 for …' --exact --listed /);
+  assert.equal(await callApi(settings.reader, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=retry-message`), 403);
   await page.keyboard.press('Escape');
   assert.equal((await runShown(page.locator('main'))).trim().split('\n').length, 50);
 });
@@ -88,16 +55,7 @@ use('a change is refused if it names another failure or another list than the pa
   await press(page, 'Discard all…');
   await sees(page, 'dialog', 'Discard 50 jobs');
   assert.equal(await callApi(settings.writer, 'POST', '/api/plan/continue?id=0&rate=100'), 409);
-  assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=discard-kept-job&job=fulfil&failed_ms=1`), 409);
-  const planned = page.waitForResponse('**/api/plan');
-  // As if all jobs but two had failed after the page was read.
-  await page.route('**/api/plan', (route) => {
-    const [repair, filter, keys] = route.request().postDataJSON();
-    return route.continue({ postData: JSON.stringify([repair, filter, keys.slice(0, 2)]) });
-  });
-  await page.keyboard.press('Escape');
-  await press(page, 'Discard all…');
-  assert.equal((await (await planned).json()).count, 2);
+  assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=job&repair=%22cancel%22&job=fulfil&revision=failed-1`), 409);
 });
 
 use('the keyboard finds an order that waits, and the page says until when', settings.reader, async (page) => {
@@ -207,7 +165,7 @@ use('markup in every field stays text, and long text fits a narrow window', sett
   await showsAsText('messages', {}, ['-', 'inbox error blocked ']);
   await showsAsText('timers', {}, ['-', 'timer:', 'timer error ']);
   await showsAsText('load', {}, ['-']);
-  assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status']);
+  assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status', 'size']);
   await showsAsText('entities', { prefix: '-<' }, ['-', '"body":"']);
   await showsAsText('entities', { kind: 'note', index: 'words' }, ['-', 'term ']);
   await showsAsText('entity', { kind: 'note', key: ODD_KEY }, [

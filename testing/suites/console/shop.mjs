@@ -8,6 +8,7 @@ const FOLDER = process.env.SHARED;
 const DAY = 86_400;
 
 const [orders, customers, invoices, notes] = ['order', 'customer', 'invoice', 'note'].map((name) => new Kind(name));
+const [parcels, docs, zones] = ['parcel', 'doc', 'zone'].map((name) => new Kind(name));
 const payments = new Limit('payments', { concurrency: 10, perKey: 5, rate: [6000, 60] });
 const Placed = message('Placed');
 const [Blocking, Refused] = [message('Blocking'), message('Refused')];
@@ -25,6 +26,7 @@ function ship(job) {
 const setStatus = (order, status) => order.update((value) => ({ ...value, status }));
 
 orders.index('status', (order) => [order.status]);
+zones.index('size', (zone) => [zone.size]);
 orders.timer('remind', () => {});
 orders.job('fulfil', async (job) => {
   await job.step('reserve', () => ({ warehouse: 'Leeds' }));
@@ -72,6 +74,32 @@ async function writeNote(note, body) {
   await note.signalJob('job', `unread${body}`, `unread ${body}`);
 }
 
+/** The stages that a parcel's job can have. A gate is a step that fails until its file exists. */
+const STAGES = {
+  wait: (job, name) => job.waitFor(name, { after: DAY }),
+  step: (job, name) => job.step(name, () => name),
+  fail: (job, name, error) => job.step(name, () => fail(error.replace('KEY', job.key), 'today'), { attempts: 1 }),
+  gate: (job, name) => job.step(name, () => existsSync(`${FOLDER}/${name} ${job.key}`) || fail('the gate is', 'closed'), { backoff: 1, maxBackoff: 1 }),
+};
+parcels.job('deliver', async (job) => {
+  for (const [stage, ...details] of (await job.get()).stages) await STAGES[stage](job, ...details);
+});
+
+function dispatch(parcel, stages) {
+  parcel.set({ stages: JSON.parse(stages) });
+  parcel.startJob('deliver');
+}
+
+function writeRow(doc, body) {
+  const [key, value] = JSON.parse(body);
+  return value === undefined ? doc.map('rows').delete(key) : doc.map('rows').put(key, value);
+}
+
+function post(doc, body) {
+  const [type, receiver, text] = JSON.parse(body);
+  doc.send(notes, receiver, { Blocking, Refused }[type](text));
+}
+
 function place(order) {
   order.set({ customer: 'ann', status: 'unpaid', cents: 4200, address: { street: '1 Mill Lane', city: 'York' } });
   order.map('items').put('figs', { count: 2 });
@@ -86,6 +114,13 @@ const ROUTES = {
   order: [orders, place],
   payment: [orders, (order) => order.signalJob('fulfil', 'payment', { card: 'visa' })],
   note: [notes, writeNote],
+  parcel: [parcels, dispatch],
+  scan: [parcels, (parcel, signal) => parcel.signalJob('deliver', signal, true)],
+  label: [parcels, (parcel, label) => parcel.update((value) => ({ ...value, label }))],
+  doc: [docs, (doc, json) => doc.set(JSON.parse(json))],
+  row: [docs, writeRow],
+  post: [docs, post],
+  zone: [zones, (zone, size) => zone.set({ size: Number(size) })],
 };
 
 const server = createServer((request, response) => {
@@ -98,4 +133,4 @@ const server = createServer((request, response) => {
   };
   return kind.nodeHandler(() => decodeURIComponent(key), serve)(request, response);
 });
-attach(server.listen(process.env.PORT, '127.0.0.1'), [orders, customers, invoices, notes]);
+attach(server.listen(process.env.PORT, '127.0.0.1'), [orders, customers, invoices, notes, parcels, docs, zones]);

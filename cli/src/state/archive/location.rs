@@ -25,8 +25,8 @@ pub(super) fn open(url: &str) -> Result<Archive, Failure> {
 
 /// The library does not know the URL, so the commands in its errors have a placeholder.
 pub(super) fn name_in(mut failure: Failure, url: &str) -> Failure {
-    let named = format!("archive {} --", crate::hints::quote(url));
-    failure.message = failure.message.replace("archive URL --", &named);
+    let named = crate::hints::command(&["state", "archive", url], &[]) + " --";
+    failure.message = failure.message.replace("funk state archive URL --", &named);
     failure
 }
 

@@ -44,8 +44,8 @@ pub(super) async fn mention_other_owner(archive: &Archive, url: &str, entities: 
     let belongs = tokio::time::timeout(NOTE_TIMEOUT, archive.belongs_to(entities));
     if let Ok(Ok(false)) = belongs.await {
         errln!(
-            "this archive belongs to another cluster, so the archivers of this one need their own URL. If it replaces a lost cluster, run `funk state archive {} --take-over`",
-            crate::hints::quote(url)
+            "this archive belongs to another cluster, so the archivers of this one need their own URL. If it replaces a lost cluster, run `{}`",
+            crate::hints::command(&["state", "archive", url, "--take-over"], &[])
         );
     }
 }

@@ -11,7 +11,7 @@ use super::restore::{RestoreArgs, unchanged};
 use super::undo::{self, Recipe, Undo};
 use super::{show_count, show_progress};
 use crate::failure::Failure;
-use crate::hints::quote;
+use crate::hints::command;
 use crate::output::{self, errln};
 use crate::state::temporary::Temporary;
 
@@ -237,14 +237,18 @@ impl PutBack<'_> {
         has_no_match: bool,
     ) -> Result<(), Failure> {
         let (kind, has_none) = (self.kind().unwrap_or_default(), counts.existed_then() == 0);
-        let url = quote(self.arguments.archive.as_deref().unwrap_or_default());
-        let history = |key: &str| {
-            format!(
-                "funk state history {} {} --archive {url}",
-                quote(kind),
-                quote(key)
-            )
+        let url = self.arguments.archive.as_deref().unwrap_or_default();
+        let history = |key: &str, flags: &[&str]| match key.starts_with('-') {
+            true => command(
+                &[&["state", "history", "--archive", url], flags].concat(),
+                &[kind, key],
+            ),
+            false => command(
+                &[&["state", "history", kind, key, "--archive", url], flags].concat(),
+                &[],
+            ),
         };
+        let (time, window) = (format_time(moment.time_ms()), moment.window().to_string());
         Err(unchanged(match self.single() {
             Some((_, key)) if has_no_match => {
                 format!("there is no {kind} {key:?}, then or now; check the key and the time")
@@ -254,13 +258,11 @@ impl PutBack<'_> {
             ),
             Some((_, key)) if has_none && !self.arguments.replace => format!(
                 "there was no {kind} {key:?} then; see `{}`, or confirm its deletion with --replace",
-                history(&key)
+                history(&key, &[])
             ),
             Some((_, key)) if counts.expired > 0 => format!(
-                "{kind} {key:?} would expire at once; print it with `{} --at {} --window {}`, change `expires`, and import that",
-                history(&key),
-                format_time(moment.time_ms()),
-                moment.window()
+                "{kind} {key:?} would expire at once; print it with `{}`, change `expires`, and import that",
+                history(&key, &["--at", &time, "--window", &window])
             ),
             None if has_none && !self.arguments.allow_empty => format!(
                 "there was no such {kind} then; check the time and the keys, or confirm that with --allow-empty"

@@ -179,24 +179,18 @@ async fn is_own(
 impl RestoreArgs {
     /// This command without its time, `--again` and the flags in `omitted`.
     pub(super) fn command(&self, omitted: &[&str]) -> String {
-        let path = |path: &PathBuf| quote(&path.to_string_lossy());
-        let mut words = vec!["funk state restore".to_owned()];
-        words.extend(self.file.iter().map(path));
-        words.extend(
-            self.archive
-                .iter()
-                .map(|url| format!("--archive {}", quote(url))),
-        );
-        words.extend((!self.only.is_empty()).then(|| "--only".to_owned()));
-        words.extend(self.only.iter().map(|word| quote(word)));
-        words.extend(
-            self.keys_from
-                .iter()
-                .map(|file| format!("--keys-from {}", path(file))),
-        );
-        let flags = self.flags().filter(|flag| !omitted.contains(flag));
-        words.extend(flags.map(str::to_owned));
-        words.join(" ")
+        let [file, keys_from] = [&self.file, &self.keys_from]
+            .map(|path| path.as_ref().map(|path| path.to_string_lossy()));
+        let mut words = vec!["state", "restore"];
+        words.extend(file.as_deref());
+        words.extend(self.archive.iter().flat_map(|url| ["--archive", url]));
+        words.extend((!self.only.is_empty()).then_some("--only"));
+        words.extend(self.only.iter().map(String::as_str));
+        words.extend(keys_from.iter().flat_map(|file| ["--keys-from", file]));
+        for flag in self.flags().filter(|flag| !omitted.contains(flag)) {
+            words.push(flag);
+        }
+        crate::hints::command(&words, &[])
     }
 
     fn flags(&self) -> impl Iterator<Item = &'static str> {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use funk_state::feed::FeedError;
 use funk_state::{Error, ErrorKind, Exported};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::failure::Failure;
 
@@ -91,6 +92,12 @@ impl Parameters {
     pub(super) fn parsed<T: std::str::FromStr>(&self, name: &str) -> Result<T, Rejection> {
         let parsed = self.required(name)?.parse();
         parsed.map_err(|_| Rejection::invalid(format!("the parameter `{name}` is invalid")))
+    }
+
+    pub(super) fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, Rejection> {
+        serde_json::from_str(self.required(name)?).map_err(|error| {
+            Rejection::invalid(format!("the parameter `{name}` is invalid: {error}"))
+        })
     }
 
     /// Empty for the first page.

@@ -10,6 +10,7 @@ pub(crate) mod http;
 mod link;
 mod lists;
 mod load;
+mod plans;
 mod repairs;
 mod session;
 mod sweep;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -104,6 +106,8 @@ async fn check(session: &Session) -> Result<(), Failure> {
 fn routes(session: Arc<Session>) -> Router {
     let reads = Router::new()
         .route("/api/kinds", get(lists::kinds))
+        .route("/api/kind", get(lists::kind))
+        .route("/api/rejecting", get(lists::rejecting))
         .route("/api/indexes", get(lists::indexes))
         .route("/api/keys", get(lists::keys))
         .route("/api/key", get(lists::key))
@@ -127,8 +131,10 @@ fn routes(session: Arc<Session>) -> Router {
         .route("/api/repair", post(repairs::repair))
         .route("/api/limits/set", post(repairs::set_limit))
         .route("/api/limits/unset", post(repairs::unset_limit))
-        .route("/api/plan", post(repairs::plan))
-        .route("/api/plan/continue", post(repairs::continue_plan))
+        .route("/api/limits/resume", post(repairs::resume_limit))
+        .route("/api/plan", get(plans::plan))
+        .route("/api/plan/continue", post(plans::continue_plan))
+        .route("/api/token", get(StatusCode::NO_CONTENT))
         .route_layer(from_fn_with_state(
             session.access.clone(),
             access::authorize,

@@ -8,7 +8,7 @@ use funk_state::EntityClient;
 
 use super::access::Access;
 use super::link::Link;
-use super::repairs::Plan;
+use super::plans::Plan;
 use crate::failure::Failure;
 use crate::state::connection::Connection;
 
@@ -23,7 +23,8 @@ pub(super) struct Memory {
     pub(super) contacts: Vec<SocketAddr>,
     /// When the console first saw each present problem, in milliseconds since 1970. Nodes do not record that.
     pub(super) first_seen_ms: BTreeMap<String, u64>,
-    pub(super) plan: Option<Plan>,
+    /// The one that was used last comes first.
+    pub(super) plans: Vec<Plan>,
 }
 
 impl Session {
@@ -32,7 +33,7 @@ impl Session {
             link: Arc::new(Link::new(connection)),
             contacts: Vec::new(),
             first_seen_ms: BTreeMap::new(),
-            plan: None,
+            plans: Vec::new(),
         });
         Self { access, memory }
     }

@@ -19,14 +19,21 @@ const TIME_BUDGET: Duration = Duration::from_millis(250);
 pub(super) struct Swept<T> {
     pub(super) items: Vec<T>,
     next: Option<String>,
+    /// How many items this request has read, including those that a filter has left out.
+    read: usize,
     /// The share of the shards that this and all earlier requests have read. Keys are spread evenly, so it yields an estimate.
     share: f64,
 }
 
 impl<T> Swept<T> {
-    pub(super) fn map<U>(self, convert: impl FnMut(T) -> U) -> Swept<U> {
+    pub(super) fn map<U>(self, mut convert: impl FnMut(T) -> U) -> Swept<U> {
+        self.filter_map(|item| Some(convert(item)))
+    }
+
+    pub(super) fn filter_map<U>(self, convert: impl FnMut(T) -> Option<U>) -> Swept<U> {
         Swept {
-            items: self.items.into_iter().map(convert).collect(),
+            items: self.items.into_iter().filter_map(convert).collect(),
+            read: self.read,
             next: self.next,
             share: self.share,
         }
@@ -70,6 +77,7 @@ pub(super) async fn sweep<T, F: Future<Output = Result<Page<T>, Error>>>(
         }
     }
     Ok(Swept {
+        read: items.len(),
         items,
         next: (shard < shards).then(|| format!("{shard}.{within}")),
         share: f64::from(shard.min(shards)) / f64::from(shards),

@@ -179,21 +179,28 @@ pub async fn inboxes(
     }))
 }
 
-/// An entity that keeps rejected messages.
-#[derive(Debug, Serialize)]
-#[non_exhaustive]
-pub struct Rejecting {
-    #[serde(flatten)]
-    pub entity: Exported,
-    pub rejected: u64,
+/// The entities that raise the condition `messages-rejected`.
+pub async fn reported_rejecting(
+    client: &EntityClient,
+    cursor: &str,
+) -> Result<Page<Exported>, Error> {
+    let describe = |entity: &RecordKey, _, _: u64| line(entity, None);
+    notes(
+        client,
+        List::Rejected,
+        List::Rejected.rows(None, None),
+        cursor,
+        describe,
+    )
+    .await
 }
 
-/// Those among the next entities of a shard that keep rejected messages.
+/// Those among the next entities of a shard that keep rejected messages, including those whose senders were told.
 pub async fn rejecting(
     client: &EntityClient,
     shard: ShardId,
     cursor: &str,
-) -> Result<Page<Rejecting>, Error> {
+) -> Result<Page<Exported>, Error> {
     // A large entity has its head in a second record.
     let rests = all_of(KeyType::Rest);
     let (range, next) = match key_at(cursor)? < rests.start {
@@ -205,12 +212,9 @@ pub async fn rejecting(
     let now_ms = client.environment().wall_nanos() / 1_000_000;
     Ok(page.filter_map(|(key, value)| {
         let content = Record::decode(&value).ok()?.content;
-        let map = content.head().maps.get(rejected::MAP);
-        Some(Rejecting {
-            // Each message has two rows.
-            rejected: map.filter(|_| !content.is_expired(now_ms))?.len() / 2,
-            entity: line(&RecordKey(key).unit(), None),
-        })
+        let has_some =
+            content.head().maps.contains_key(rejected::MAP) && !content.is_expired(now_ms);
+        has_some.then(|| line(&RecordKey(key).unit(), None))
     }))
 }
 

@@ -14,8 +14,8 @@ pub use entity::{Collection, Item, Message, Rejected, Summary};
 pub use entity::{entries, items, messages, rejected, summary};
 pub use history::{Change, History, history};
 pub use lists::{
-    Inbox, Listed, Rejecting, failing_timers, inboxes, jobs, kept_jobs, keys, kinds, rejecting,
-    unread_jobs,
+    Inbox, Listed, failing_timers, inboxes, jobs, kept_jobs, keys, kinds, rejecting,
+    reported_rejecting, unread_jobs,
 };
 pub use page::Page;
 pub use timeline::{Timeline, timeline};

@@ -2,12 +2,16 @@
 
 const TOKEN = 'funk-token';
 
-/** Moves the token of the printed URL into this origin's storage, so that bookmarks and the history of the browser lack it. */
-export function takeToken() {
+/**
+ * Moves the token of the printed URL into this origin's storage, so that bookmarks and the history of the browser lack it.
+ * All tabs share that storage, so the token of an earlier start must not replace the present one.
+ */
+export async function takeToken() {
   const [, token] = /^#token=(\w+)$/.exec(location.hash) ?? [];
   if (!token) return;
-  localStorage.setItem(TOKEN, token);
   history.replaceState(null, '', '#/');
+  const response = await fetch('api/token', { headers: { authorization: `Bearer ${token}` } }).catch(() => undefined);
+  if (response?.ok) localStorage.setItem(TOKEN, token);
 }
 
 /** The URL that `funk dev` has printed. */
@@ -19,9 +23,9 @@ export function withQuery(path, parameters = {}) {
   return query ? `${path}?${query}` : path;
 }
 
-async function request(method, path, parameters, body) {
+async function request(method, path, parameters) {
   const headers = { authorization: `Bearer ${localStorage.getItem(TOKEN)}` };
-  const response = await fetch(withQuery(path, parameters), { method, headers, body: JSON.stringify(body) }).catch(() => {
+  const response = await fetch(withQuery(path, parameters), { method, headers }).catch(() => {
     throw new Error('the program that serves this page is not running');
   });
   if (!response.ok) throw Object.assign(new Error((await response.text()).trim()), { status: response.status });
@@ -29,7 +33,10 @@ async function request(method, path, parameters, body) {
 }
 
 export const get = (path, parameters) => request('GET', path, parameters);
-export const post = (path, parameters, body) => request('POST', path, parameters, body);
+export const post = (path, parameters) => request('POST', path, parameters);
 
 /** The parameters that name the entity of any item. */
 export const entityOf = ({ kind, key, key_hex }) => ({ kind, key, key_hex });
+
+/** Tells entities apart. */
+export const entityId = (item) => JSON.stringify([item.kind, item.key, item.key_hex]);

@@ -1,39 +1,36 @@
 // The commands that do what the page does, quoted for a shell.
 
+import { encode, needsEncoding, quote } from './shell.js';
 import { readCluster } from './sources.js';
 
-function quote(word) {
-  if (/^[\w@%+=:,./-]+$/.test(word)) return word;
-  const unsafe = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
-  if (!word.match(unsafe)) return `'${word.replaceAll("'", "'\\''")}'`;
-  const escape = (found) => [...new TextEncoder().encode(found)].map((byte) => `\\x${byte.toString(16).padStart(2, '0')}`).join('');
-  return `$'${word.replace(/['\\]/g, '\\$&').replace(unsafe, escape)}'`;
-}
-
+/** An array repeats the flag. */
 function flag([name, value]) {
-  if (value === undefined || value === false) return [];
+  if (Array.isArray(value)) return value.flatMap((one) => flag([name, one]));
+  if (value === undefined || value === null || value === false) return [];
   if (value === true) return [`--${name}`];
-  return String(value).startsWith('-') ? [`--${name}=${value}`] : [`--${name}`, value];
+  return String(value).startsWith('-') ? [`--${name}=${value}`] : [`--${name}`, String(value)];
 }
 
 /** A command in two parts: its own words, and the flags that reach this cluster. */
 function command(name, operands, flags, connection) {
   const options = Object.entries(flags).flatMap(flag);
-  const join = (words) => words.map((word) => quote(String(word))).join(' ');
+  const isEncoded = [...operands, ...options, ...connection].some(needsEncoding);
+  const join = (words) => words.map((word) => quote(isEncoded ? encode(word) : word)).join(' ');
+  const start = ['funk', ...(isEncoded ? ['--encoded'] : []), ...name];
   // An operand that looks like a flag must follow all flags.
-  if (operands.some((operand) => operand.startsWith('-'))) return [join([...name, ...options, ...connection, '--', ...operands]), ''];
-  return [join([...name, ...operands, ...options]), ` ${join(connection)}`];
+  if (operands.some((operand) => operand.startsWith('-'))) return [join([...start, ...options, ...connection, '--', ...operands]), ''];
+  return [join([...start, ...operands, ...options]), ` ${join(connection)}`];
 }
 
-export const stateCommand = (name, operands = [], flags = {}) => command(['funk', 'state', name], operands, flags, readCluster().data.flags);
+export const stateCommand = (name, operands = [], flags = {}) => command(['state', name], operands, flags, readCluster().data.flags);
 
-/** `undefined` for a key that no argument can carry. */
+/** `undefined` for a key that is not text. */
 export function entityCommand(name, { kind, key }, flags = {}, ...further) {
-  return key === undefined || key.includes('\0') ? undefined : stateCommand(name, [kind, key, ...further], flags);
+  return key === undefined ? undefined : stateCommand(name, [kind, key, ...further], flags);
 }
 
 /** `funk status` takes one address. */
 export function statusCommand() {
   const [connect, addresses, ...rest] = readCluster().data.flags;
-  return command(['funk', 'status'], [], {}, [connect, addresses.split(',')[0], ...rest]);
+  return command(['status'], [], {}, [connect, addresses.split(',')[0], ...rest]);
 }

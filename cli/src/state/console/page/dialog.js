@@ -12,6 +12,8 @@ const FOLLOW_UP_MS = 2000;
 const dialog = document.getElementById('dialog');
 let opened = 0;
 
+const valuesOf = ({ currentTarget: form }) => Object.fromEntries(new FormData(form));
+
 export const mayChange = () => readCluster().data.may_change;
 
 export function refreshAfterChange() {
@@ -21,27 +23,34 @@ export function refreshAfterChange() {
 
 /**
  * Opens the dialog. `isOpen` of the result tells whether it still shows this change.
- * Its `draw` takes the `body`, the `command`, an `error`, and while the change can be made its `label` and `confirm`.
+ * Its `draw` takes the `body`, the `command` or `null`, an `error`, and while the change can be made its `label` and `confirm`.
+ * `confirm` and `onchange` get the values of the fields. While there is a `stop`, the button and Escape call that, and the dialog stays.
  */
 export function openDialog(title, isDestructive) {
   const own = ++opened;
   const isOpen = () => dialog.open && own === opened;
   dialog.replaceChildren();
   dialog.showModal();
-  const draw = ({ body, command, error, label, confirm, closeLabel, onchange }) => {
+  const draw = ({ body, command, error, label, confirm, stop, onchange }) => {
     if (!isOpen()) return;
     const canConfirm = confirm && mayChange();
     const onsubmit = (event) => {
       event.preventDefault();
-      if (canConfirm) confirm();
+      if (canConfirm) confirm(valuesOf(event));
     };
+    dialog.oncancel = stop && ((event) => {
+      event.preventDefault();
+      stop();
+    });
+    const introduction = mayChange() ? note('The same as a command:') : note('This console only reads. Start it with ', name('--allow-changes'), ', or run this command:');
+    const leave = stop ? button('Stop', stop) : button(canConfirm ? 'Back' : 'Close', () => dialog.close());
     const form = h(
       'form',
-      { onsubmit, onchange: (event) => onchange?.(Object.fromEntries(new FormData(event.currentTarget))) },
+      { onsubmit, onchange: (event) => onchange?.(valuesOf(event)) },
       h('h2', { id: 'dialog-title' }, title),
       h('div.body', { 'aria-live': 'polite' }, body, error && h('p.failure', sentence(error.message))),
-      h('div', mayChange() ? note('The same as a command:') : note('This console only reads. Start it with ', name('--allow-changes'), ', or run this command:'), commandLine(command)),
-      h('div.buttons', button(closeLabel ?? (canConfirm ? 'Back' : 'Close'), () => dialog.close()), canConfirm && h(`button.${isDestructive ? 'danger' : 'primary'}`, label)),
+      h('div', command !== null && [introduction, commandLine(command)]),
+      h('div.buttons', leave, canConfirm && h(`button.${isDestructive ? 'danger' : 'primary'}`, label)),
     );
     patch(dialog, form);
     if (document.activeElement === dialog || !dialog.contains(document.activeElement)) dialog.querySelector('.buttons button').focus();
@@ -50,20 +59,29 @@ export function openDialog(title, isDestructive) {
 }
 
 /**
- * Asks about a change that takes one request. With `fields`, the dialog is a form: `command` and `request` get its values.
- * `request` returns the path and the parameters.
+ * Asks about a change that takes one request. `request` returns the path and the parameters. `subject` resolves to what the change destroys.
+ * With `fields`, the dialog is a form: `command` and `request` get its values.
  */
-export function ask({ title, effect, label, isDestructive, fields, values = {}, command, request }) {
+export async function ask({ title, effect, label, isDestructive, subject, fields, command, request }) {
   const { draw, close } = openDialog(title, isDestructive);
-  const show = (further) => draw({ body: [h('p', effect), fields?.()], command: command(values), label, ...further });
+  let [values, shown] = [{}, subject && h('p.loading', 'Loading…')];
+  // The fields stay in place throughout, and so keep what was typed.
+  const show = (further, status) => draw({ body: [shown && h('div', shown.cloneNode(true)), h('p', effect), fields?.(), status], command: command(values), label, ...further });
   const onchange = (changed) => {
     values = changed;
     show({ confirm, onchange });
   };
-  async function confirm() {
-    show({ body: h('p.loading', 'Working…') });
+  async function confirm(submitted) {
+    values = submitted;
+    show({}, h('p.loading', 'Working…'));
     await post(...request(values)).then(close, (error) => show({ error, ...(fields && { confirm, onchange }) }));
     refreshAfterChange();
+  }
+  if (subject) show({});
+  try {
+    shown = await subject?.();
+  } catch (error) {
+    return draw({ command: null, error });
   }
   show({ confirm, onchange });
 }

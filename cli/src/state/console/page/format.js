@@ -59,15 +59,6 @@ export const shorten = (text, length) => (text.length > length ? `${text.slice(0
 
 export const keyText = ({ key, key_hex: hex }) => (key === '' ? '(empty key)' : oneLine(key ?? `0x${hex}`));
 
-/** Parses JSON, and keeps the digits of numbers that JavaScript would round. Returns `undefined` for any other text. */
-export function parseExactly(text) {
-  try {
-    return JSON.parse(text, (_, value, context) => (typeof value === 'number' ? JSON.rawJSON(context.source) : value));
-  } catch {
-    return undefined;
-  }
-}
-
 const bytesOf = ({ text, base64 }) => (text === null ? Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(text));
 
 /** The key of a row, as text or else in hexadecimal. */

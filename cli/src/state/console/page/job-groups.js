@@ -1,5 +1,6 @@
-// Describes the lines of `funk state jobs --json`, and groups those that have the same cause.
+// Describes the lines of `funk state jobs --json`, and gathers them in the groups that the program has given them.
 
+import { entityId } from './api.js';
 import { h } from './dom.js';
 import { count, isNever } from './format.js';
 import { badge, errorText, name, when } from './widgets.js';
@@ -14,12 +15,13 @@ export const STATES = {
   running: ['good', 'Running', 'It runs, or is about to.'],
 };
 
-/** The place is shown beside the error, so these beginnings add nothing. What follows them can serve as a filter. */
+/** The place is shown beside the error, so these beginnings add nothing. */
 const PREAMBLE = /^(POST \/\S* failed with 500 Internal Server Error: |the last attempt of the step ".*?" has failed: )+/s;
-/** Stands for what differs between the errors of a group. */
-const GAP = '…';
 
-export const stateBadge = (state) => badge(...STATES[state]);
+/** Each job that fails for good is compensating for a moment, even if its kind has no handler for that. */
+export const hasJustFailed = ({ state, step, signal, sleep, failures }) => state === 'compensating' && !(step ?? signal ?? sleep) && !failures;
+
+export const stateBadge = (job) => (hasJustFailed(job) ? badge('warn', 'Failed for good') : badge(...STATES[job.state]));
 
 export const withoutPlace = (error) => error.replace(PREAMBLE, '');
 
@@ -27,18 +29,10 @@ export const errorOf = (job) => withoutPlace(job.last_error ?? job.failure ?? ''
 
 const queuedStep = (job) => job.limits?.find((step) => !step.is_admitted);
 
-/** Where a job is, as words and a name. */
-function placeOf(job) {
-  const { state, step, signal, sleep } = job;
-  if (step && state !== 'waiting') return ['in the step', step];
-  if (queuedStep(job)) return ['for the limit', queuedStep(job).limit];
-  if (signal) return ['for', signal];
-  return sleep ? ['in the sleep', sleep] : [];
-}
-
-export function place(job) {
-  const [words, where] = placeOf(job);
-  return words && [` ${words} `, name(where)];
+/** Where the jobs of a group are. */
+export function place({ step, signal, sleep, limit }) {
+  const places = [['in the step', step], ['for the limit', limit?.length ? limit.join(', ') : null], ['for', signal], ['in the sleep', sleep]];
+  return places.filter(([, where]) => where !== null && where !== undefined).map(([words, where]) => [` ${words} `, name(where)]);
 }
 
 /** The time that matters for a job. */
@@ -54,36 +48,27 @@ export function timing(job) {
   return [failures, job.due_ms > Date.now() ? ['next try ', when(job.due_ms)] : 'is due'];
 }
 
-/** The error without the job's key and without ids. Short numbers stay, because they are often statuses. */
-function patternOf(job) {
-  const isId = (word) => word === job.key || (word.length >= 5 && /\d/.test(word));
-  return errorOf(job).replace(/[\w-]+/g, (word) => (isId(word) ? GAP : word));
+/** The jobs of these sources. They are read at different times, so a job that has moved from one list to another counts only where it was seen last. */
+export function jobsOf(sources) {
+  const byAge = sources.filter((source) => source?.data && !source.isOld).sort((a, b) => (a.readAt ?? Infinity) - (b.readAt ?? Infinity));
+  // A job that has left signals may run again under the same name.
+  const id = (job) => JSON.stringify([entityId(job), job.job, job.state === 'unread']);
+  return [...new Map(byAge.flatMap((source) => source.data.items).map((job) => [id(job), job])).values()];
 }
 
-export function matches(job, { state, kind, job: jobName, error, limit }) {
-  const hasError = !error || [job.last_error, job.failure].some((text) => text?.includes(error));
-  const hasLimit = !limit || job.limits?.some((step) => step.limit === limit);
-  return hasError && hasLimit && (!state || state === job.state) && (!kind || kind === job.kind) && (!jobName || jobName === job.job);
-}
-
-/** Each group has its `jobs`, their `error`, and the narrowest `filter` that matches them all. The most urgent come first. */
+/** Each group has its `jobs`, their `error`, and the `flags` of `funk state` that select it. The most urgent come first. */
 export function groupsOf(jobs) {
-  const grouped = Map.groupBy(jobs, (job) => JSON.stringify([job.state, job.kind, job.job, placeOf(job), patternOf(job)]));
-  const groups = [...grouped].map(([id, members]) => {
-    const [{ state, kind, job }] = members;
-    const isUniform = members.every((member) => errorOf(member) === errorOf(members[0]));
-    const error = isUniform ? errorOf(members[0]) : patternOf(members[0]);
-    const common = isUniform ? error : error.split(GAP).reduce((longest, part) => (part.length > longest.length ? part : longest));
-    const limit = state === 'waiting' ? queuedStep(members[0])?.limit : undefined;
-    const filter = { state, kind, job, limit, error: common.split('\n')[0].trim() || undefined };
-    return { id, jobs: members, error, filter };
+  const groups = [...Map.groupBy(jobs, (job) => JSON.stringify(job.group))].map(([id, members]) => {
+    const [first] = members;
+    const isUniform = members.every((member) => errorOf(member) === errorOf(first));
+    return { id, jobs: members, flags: first.group, error: isUniform ? errorOf(first) : undefined };
   });
-  const urgency = (group) => Object.keys(STATES).indexOf(group.filter.state);
+  const urgency = (group) => Object.keys(STATES).indexOf(group.flags.state);
   return groups.sort((a, b) => urgency(a) - urgency(b) || b.jobs.length - a.jobs.length || a.id.localeCompare(b.id));
 }
 
 /** A group's number, job, place and error. */
-export function groupSummary({ jobs, error, filter }, isPartial = false) {
-  const amount = h('strong', isPartial && 'At least ', count(jobs.length, 'job'));
-  return h('div.summary', h('p', amount, ' ', name(filter.job), ' of ', name(filter.kind), ' ', stateBadge(filter.state), place(jobs[0])), error && errorText(error));
+export function groupSummary({ flags, jobs, size = jobs.length, error = flags['error-pattern'] }, isPartial = false) {
+  const amount = h('strong', isPartial && 'At least ', count(size, 'job'));
+  return h('div.summary', h('p', amount, ' ', name(flags.job), ' of ', name(flags.kind), ' ', stateBadge(jobs?.[0] ?? flags), place(flags)), error && errorText(error));
 }

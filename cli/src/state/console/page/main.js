@@ -74,11 +74,13 @@ function drawView(route) {
   const children = [h('div.title', h('h1', heading), freshness), h('div', content)];
   document.title = `${title} · funk ${known.cluster.name}`;
   if (drawnHash === location.hash) return patch(main, children);
-  // New elements, so that the fields have the values of the new URL.
   const focused = main.contains(document.activeElement) && document.activeElement.id;
   const isSameSubject = main.dataset.subject === title;
-  main.replaceChildren(...children);
-  if (drawnHash !== undefined) (document.getElementById(focused) ?? main).focus({ preventScroll: true });
+  // The fields must get the values of the new URL. All else of the same subject stays, and with it the focus and the scroll position.
+  for (const form of main.querySelectorAll('form')) form.dataset.key = 'outdated';
+  if (isSameSubject) patch(main, children);
+  else main.replaceChildren(...children);
+  if (drawnHash !== undefined && !main.contains(document.activeElement)) (document.getElementById(focused) ?? main).focus({ preventScroll: true });
   if (!isSameSubject) scrollTo(0, 0);
   [drawnHash, main.dataset.subject] = [location.hash, title];
 }
@@ -107,8 +109,8 @@ function schedule() {
   isScheduled = true;
 }
 
-addEventListener('hashchange', () => {
-  takeToken();
+addEventListener('hashchange', async () => {
+  await takeToken();
   if (readCluster().error) refreshAll();
   document.getElementById('dialog').close();
   schedule();
@@ -118,6 +120,6 @@ addEventListener('keydown', (event) => {
   event.preventDefault();
   document.getElementById('search').select();
 });
-takeToken();
+await takeToken();
 startRefreshing(schedule);
 schedule();

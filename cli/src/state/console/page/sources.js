@@ -8,8 +8,8 @@ const MIN_INTERVAL_MS = 3000;
 const REST_FACTOR = 100;
 /** The same for a long list, which keeps the nodes busy for most of its time. */
 const COSTLY_REST_FACTOR = 400;
-/** In `funk dev`, seeing a change soon matters more. */
-const DEV_REST_FACTOR = 5;
+/** The same where seeing a change soon matters more, as in `funk dev`. */
+const URGENT_REST_FACTOR = 5;
 /** Data counts as old when its refresh is so late. */
 const OVERDUE_MS = 10_000;
 
@@ -24,12 +24,18 @@ class Source {
   readAt;
   dueAt = 0;
   isLoading = false;
+  /** The data of the page of the same list that was shown before this one. */
+  placeholder;
+  /** How often the reader has asked for more of a list, plus one. */
+  #rounds = 1;
   /** Counts the reads, so that one that was superseded is dropped. */
   #reads = 0;
+  #wasFleeting = false;
 
   /**
    * A list is read page by page until it has `wanted` items, or for `maxRequests`.
    * `isCostly` marks a read of all shards or of many rows, `isManual` one that never refreshes by itself, and `intervalMs` sets a fixed interval.
+   * `isFleeting` tells whether data has a state that is about to end, so that it is read again soon.
    */
   constructor(path, parameters, options) {
     Object.assign(this, { path, parameters, wanted: 0, maxRequests: 20 }, options);
@@ -40,11 +46,11 @@ class Source {
   }
 
   async #readPages(data, isCurrent) {
-    for (let requests = 0; requests < this.maxRequests; requests++) {
+    for (let left = this.maxRequests * (data ? 1 : this.#rounds); left > 0; left--) {
       const page = await get(this.path, data ? { ...this.parameters, after: data.next } : this.parameters);
       if (!isCurrent()) break;
       data = data ? appended(data, page) : page;
-      if (!data.next || data.items.length >= this.wanted) break;
+      if (!data.next || (data.read ?? data.items.length) >= this.#rounds * this.wanted) break;
       // The first pages appear at once. A refresh keeps the whole earlier list until it has ended.
       if (!this.data || (this.error === undefined && this.data.isPartial)) {
         this.data = { ...data, isPartial: true };
@@ -62,18 +68,23 @@ class Source {
     if (!this.data) this.dueAt = Infinity;
     const { data, error } = await this.#readPages(earlier, isCurrent).then((data) => ({ data }), (error) => ({ error }));
     if (!isCurrent()) return;
-    const factor = sources.get(CLUSTER)?.data?.is_dev ? DEV_REST_FACTOR : this.isCostly ? COSTLY_REST_FACTOR : REST_FACTOR;
+    const isFleeting = data && this.isFleeting?.(data);
+    // Only once in a row, because a busy cluster always has such states.
+    const isUrgent = sources.get(CLUSTER)?.data?.is_dev || (isFleeting && !this.#wasFleeting);
+    const factor = isUrgent ? URGENT_REST_FACTOR : this.isCostly ? COSTLY_REST_FACTOR : REST_FACTOR;
+    this.#wasFleeting = isFleeting;
     const rest = Math.max(MIN_INTERVAL_MS, (Date.now() - begun) * factor);
     if (data) this.data = data;
     if (data && !earlier) this.readAt = begun;
-    // A refresh would drop the further pages that the reader has asked for.
-    this.dueAt = error ? Date.now() + MIN_INTERVAL_MS : this.isManual || earlier ? Infinity : Date.now() + (this.intervalMs ?? rest);
+    if (error) this.dueAt = Date.now() + MIN_INTERVAL_MS;
+    else if (!earlier) this.dueAt = this.isManual ? Infinity : Date.now() + (this.intervalMs ?? rest);
     [this.error, this.isLoading] = [error, false];
     onChange();
   }
 
+  /** Each later refresh reads as far. */
   readMore() {
-    this.wanted += this.data.items.length;
+    this.#rounds++;
     this.load(this.data);
     onChange();
   }
@@ -81,14 +92,18 @@ class Source {
 
 function appended(earlier, page) {
   const fields = Object.entries(page).map(([name, value]) => [name, Array.isArray(value) ? [...earlier[name], ...value] : value]);
-  return { ...Object.fromEntries(fields), since_ms: page.since_ms ?? earlier.since_ms };
+  return { ...Object.fromEntries(fields), read: page.read === undefined ? undefined : earlier.read + page.read, since_ms: page.since_ms ?? earlier.since_ms };
 }
 
 /** The source for a request. It begins to load if it is new. */
 export function read(path, parameters = {}, options = {}) {
   const url = withQuery(path, parameters);
   if (!sources.has(url)) {
-    sources.set(url, new Source(path, parameters, options));
+    const listOf = (source) => withQuery(source.path, { ...source.parameters, after: undefined });
+    const source = new Source(path, parameters, options);
+    const turned = [...sources.values()].find((other) => listOf(other) === listOf(source));
+    source.placeholder = turned?.data ?? turned?.placeholder;
+    sources.set(url, source);
     sources.get(url).load();
   }
   used.add(url);

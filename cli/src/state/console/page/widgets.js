@@ -1,8 +1,10 @@
 // The parts that several views share.
 
 import { h } from './dom.js';
-import { inProgramTerms, isNever, keyText, number, oneLine, parseExactly, relative, sentence, shorten, size, time, visible } from './format.js';
+import { inProgramTerms, isNever, keyText, number, oneLine, relative, sentence, shorten, size, time, visible } from './format.js';
+import { indented, isJson } from './json.js';
 import { entityHref } from './routes.js';
+import { read } from './sources.js';
 
 const MAX_KEY_LENGTH = 80;
 /** JSON of at most this length stays on one line. */
@@ -31,18 +33,19 @@ export function select(fieldName, chosen, options) {
 
 export const input = (fieldName, value, attributes) => h('input', { name: fieldName, id: `field-${fieldName}`, value, autocomplete: 'off', ...attributes });
 
-/** A stored value. JSON is indented, unless `isCompact`. */
+/** A stored value. Long JSON is indented, and has its raw text below, unless `isCompact`. */
 export function value(shown, isCompact = false) {
   if (shown.error) return errorText(`This value cannot be read: ${shown.error}`);
-  const json = isCompact || !shown.text || shown.text.length <= SHORT_JSON ? undefined : parseExactly(shown.text);
-  const text = json === undefined ? (shown.text ?? shown.base64) : JSON.stringify(json, null, 2);
+  const isIndented = !isCompact && shown.text?.length > SHORT_JSON && isJson(shown.text);
+  const text = isIndented ? indented(shown.text) : (shown.text ?? shown.base64);
+  const raw = isIndented && text !== shown.text && h('details', h('summary', 'Raw text'), h('pre', visible(shown.text)));
   const remarks = [
     shown.bytes === 0 && 'empty',
     shown.text === null && 'binary, in Base64',
     shown.version > 1 && `version ${shown.version}`,
     shown.is_truncated && `the beginning of ${size(shown.bytes)}`,
   ].filter(Boolean);
-  return h('div.value', text && h('pre', visible(text)), remarks.length > 0 && h('small', remarks.join(' · ')));
+  return h('div.value', text && h('pre', visible(text)), remarks.length > 0 && h('small', remarks.join(' · ')), raw);
 }
 
 export function commandLine(parts) {
@@ -74,18 +77,26 @@ export function table(columns, rows) {
 
 /** Draws the data of a source. Data whose refresh has failed is marked as old. */
 export function loaded(source, draw) {
+  // The list keeps its height while a page is turned.
+  if (!source.data && !source.error && source.placeholder) return h('div', h('div'), h('div.old.loading', draw(source.placeholder)));
   if (!source.data) return h('div', source.error ? h('p.failure', sentence(`this cannot be read: ${source.error.message}`)) : h('p.note.loading', 'Loading…'));
   const why = source.error ? `: ${source.error.message}` : '';
   const warning = source.isOld && h('p.failure', sentence(`not current. This was read at ${time(source.readAt ?? Date.now())}${why}`));
   return h('div', h('div', warning), h(`div.${source.isOld ? 'old' : ''}`, draw(source.data)));
 }
 
+/** Says that nothing was found. A `kind` that does not exist is the better explanation. */
+export function nothing(text, kind) {
+  if (!kind) return h('p.empty', text);
+  return loaded(read('api/kind', { kind }, { isCostly: true }), ({ unknown }) => (unknown ? h('p.failure', visible(sentence(unknown))) : h('p.empty', text)));
+}
+
 /** How many items a list has in all, in words. */
-export function total({ items, next, share }) {
-  if (!next) return number(items.length);
+export function total({ items, read: length = items.length, next, share }) {
+  if (!next) return number(length);
   // A small sample, or one of a single shard, says too little.
-  const estimate = share > 0 && items.length >= 100 && Number((items.length / share).toPrecision(2));
-  return estimate > items.length ? `about ${number(estimate)}` : `at least ${number(items.length)}`;
+  const estimate = share > 0 && length >= 100 && Number((length / share).toPrecision(2));
+  return estimate > length ? `about ${number(estimate)}` : `at least ${number(length)}`;
 }
 
 /** Says that a list is incomplete, and offers to continue it. */

@@ -4,13 +4,14 @@ import { entityOf } from '../api.js';
 import { entityCommand } from '../commands.js';
 import { changeButton } from '../dialog.js';
 import { h } from '../dom.js';
-import { count, exactDuration, itemText, keyText, oneLine, parseExactly, shorten, termText } from '../format.js';
+import { count, exactDuration, itemText, keyText, oneLine, shorten, termText } from '../format.js';
 import { place, stateBadge } from '../job-groups.js';
+import { pager } from '../pages.js';
 import { href } from '../routes.js';
 import { read } from '../sources.js';
-import { badge, commandLine, errorText, loaded, name, section, table, value, when } from '../widgets.js';
+import { badge, commandLine, errorText, loaded, name, nothing, section, table, value, when } from '../widgets.js';
 import { history, readHistory } from './history.js';
-import { inboxButtons, inboxFailure } from './messages.js';
+import { inboxButtons, inboxFailure, message } from './messages.js';
 import { timeline } from './timeline.js';
 
 /** Each costs requests, so further ones are only links. */
@@ -21,7 +22,7 @@ function jobs({ jobs: all, outcomes }, parameters, changes) {
   // Jobs of this name may also have left signals, which the timeline shows.
   const distinct = all.filter((job, at) => all.findIndex((other) => other.job === job.job) === at);
   const sorted = distinct.toSorted((a, b) => Number(b.job === parameters.job) - Number(a.job === parameters.job));
-  const link = (job) => h('li', h('a', { href: href('entity', { ...parameters, job: job.job }) }, oneLine(job.job)), ' ', stateBadge(job.state), place(job));
+  const link = (job) => h('li', h('a', { href: href('entity', { ...parameters, job: job.job }) }, oneLine(job.job)), ' ', stateBadge(job), place(job));
   const outcome = ({ job, has_failed: hasFailed, value: result }) => [name(job), hasFailed ? badge('bad', 'Failed') : badge('good', 'Finished'), value(result)];
   return all.length + outcomes.length > 0 && section(
     'jobs',
@@ -32,12 +33,15 @@ function jobs({ jobs: all, outcomes }, parameters, changes) {
   );
 }
 
-/** One page of a list. Its cursor is the parameter `id` of the URL. */
+/** One page of a list. The parameter `id` of the URL has the cursors that have led to it. */
 function paged(id, path, query, parameters, draw) {
-  const link = (cursor, text) => h('a', { href: href('entity', { ...parameters, [id]: cursor }) }, text);
-  const source = read(`api/entity/${path}`, { ...entityOf(parameters), ...query, after: parameters[id] });
-  const links = ({ next }) => h('p.pages', parameters[id] && link('', 'First page'), next && link(next, 'Next page'));
-  return { source, content: loaded(source, (page) => [draw(page.items), links(page)]) };
+  const cursors = parameters[id] ? parameters[id].split(',') : [];
+  const url = (list) => href('entity', { ...parameters, [id]: list.join(',') });
+  const source = read(`api/entity/${path}`, { ...entityOf(parameters), ...query, after: cursors.at(-1) });
+  // The links of a page that is still being read lead to itself.
+  const next = source.data ? source.data.next && url([...cursors, source.data.next]) : url(cursors);
+  const links = pager(id, { previous: cursors.length > 0 && url(cursors.slice(0, -1)), next });
+  return { source, content: loaded(source, (page) => [draw(page.items), links]) };
 }
 
 function collection({ name: label, is_log: isLog, len }, at, parameters) {
@@ -62,41 +66,37 @@ function indexes({ kind, indexes: all }) {
   return all.length > 0 && section('indexes', 'Indexes', table(['Index', 'Terms'], all.map(row)));
 }
 
-/** The proxy stores all messages under one name. The SDKs wrap the data together with the name of its type. */
-function message({ name: stored, value: body }) {
-  if (stored !== 'funk.bytes') return h('div', name(stored), value(body, true));
-  const { type, version, data, ...others } = (body.text && parseExactly(body.text)) ?? {};
-  if (typeof type !== 'string' || version === undefined || Object.keys(others).length) return value(body, true);
-  return h('div', name(type), value({ ...body, text: JSON.stringify(data ?? null), version: Number(JSON.stringify(version)) }, true));
-}
-
 function waitingMessages({ inbox }, parameters) {
   const row = (item) => [item.delayed_until_ms ? when(item.delayed_until_ms) : 'now', message(item)];
   const { source, content } = paged('messages', 'messages', {}, parameters, (items) => table(['Due', 'Message'], items.map(row)));
   const blocked = inbox?.failures > 0 && h('div.card', h('div.head', inboxFailure(inbox), inboxButtons(inbox)));
-  const isShown = source.error || parameters.messages || source.data?.items.length > 0;
-  return isShown && section('messages', 'Waiting messages', h('div', blocked), content, commandLine(entityCommand('messages', parameters)));
+  const isShown = inbox || source.error || parameters.messages || (source.data ?? source.placeholder)?.items.length > 0;
+  const shown = isShown && section('messages', 'Waiting messages', h('div', blocked), content, commandLine(entityCommand('messages', parameters)));
+  return shown || (!source.data && h('span.loading'));
 }
 
 function rejectedMessages(summary, parameters) {
   const request = (action, id) => () => ['api/repair', { ...entityOf(summary), action, id }];
-  const buttons = ({ id }) => h(
+  const withReason = (item) => h('div', message(item), errorText(item.reason));
+  const buttons = ({ id, ...item }) => h(
     'div.buttons',
     changeButton('Resend', {
       title: `Resend the rejected message ${id}?`,
+      subject: () => withReason(item),
       effect: "It moves to the end of this entity's inbox, and the handler gets it again.",
       command: () => entityCommand('resend', summary, {}, id),
       request: request('resend-rejected', id),
     }),
     changeButton('Discard', {
       title: `Discard the rejected message ${id}?`,
+      subject: () => withReason(item),
       effect: 'It is deleted for good.',
       isDestructive: true,
       command: () => entityCommand('discard', summary, { rejected: id }),
       request: request('discard-rejected', id),
     }),
   );
-  const row = (item) => ({ key: item.id, cells: [when(item.rejected_ms), h('div', message(item), errorText(item.reason)), buttons(item)] });
+  const row = (item) => ({ key: item.id, cells: [when(item.rejected_ms), withReason(item), buttons(item)] });
   const { content } = paged('rejected', 'rejected', {}, parameters, (items) => table(['Rejected', 'Message and reason', ''], items.map(row)));
   return section('rejected', 'Rejected messages', content, commandLine(entityCommand('messages', summary, { rejected: true })));
 }
@@ -113,7 +113,7 @@ function holdings(summary, parameters, changes) {
     indexes(summary),
   ];
   // Each keeps its place, so that a section that appears does not redraw those after it.
-  const content = sections.some(Boolean) ? sections.map((one) => h('div', one)) : h('p.empty', 'This key holds nothing.');
+  const content = sections.some(Boolean) ? sections.map((one) => h('div', one)) : nothing('This key holds nothing.', summary.kind);
   return [content, commandLine(entityCommand('get', summary, { rows: true }))];
 }
 

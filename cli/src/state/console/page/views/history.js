@@ -3,16 +3,23 @@
 import { stateCommand } from '../commands.js';
 import { differences } from '../differences.js';
 import { h } from '../dom.js';
-import { oneLine, time, visible } from '../format.js';
+import { count, oneLine, shorten, time, visible } from '../format.js';
 import { read } from '../sources.js';
 import { commandLine, loaded, name, note, readMore, section, table, when } from '../widgets.js';
 
 /** Each request searches 1 MiB of the feed. */
 export const readHistory = (entity) => read('api/entity/history', entity, { isCostly: true, wanted: 50, maxRequests: 16 });
 
+/** Further lines, and the end of a longer line, are behind a summary. */
+const SHOWN_LINES = 40;
+const SHOWN_LENGTH = 2000;
+
 function row({ timeMs, subject, lines, isFirst }) {
-  const remark = isFirst && h('small', 'the first known value');
-  return [when(timeMs), h('code', oneLine(subject)), h('div.difference', lines.map(([tag, text]) => h(tag, visible(text))), remark)];
+  const line = ([tag, text]) => h(tag, visible(text));
+  const shown = lines.slice(0, SHOWN_LINES).map(([tag, text]) => [tag, shorten(text, SHOWN_LENGTH)]);
+  const isCut = lines.length > SHOWN_LINES || lines.some(([, text]) => text.length > SHOWN_LENGTH);
+  const whole = isCut && h('details', h('summary', `The whole difference, ${count(lines.length, 'line')}`), h('div.difference', lines.map(line)));
+  return { key: timeMs, cells: [when(timeMs), h('code', oneLine(subject)), h('div.difference', shown.map(line), whole, isFirst && h('small', 'the first known value'))] };
 }
 
 export function history({ kind, key }, source) {
@@ -25,5 +32,5 @@ export function history({ kind, key }, source) {
       key !== undefined && commandLine(stateCommand('changes', [], { kind, key })),
     ];
   };
-  return section('history', ['Recent changes', 'newest first'], loaded(source, draw));
+  return section('history', ['Recent changes', ['newest first', source.readAt && [', read ', when(source.readAt)]]], loaded(source, draw));
 }

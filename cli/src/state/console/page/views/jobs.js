@@ -3,11 +3,12 @@
 import { stateCommand } from '../commands.js';
 import { h } from '../dom.js';
 import { count, keyText, number } from '../format.js';
-import { STATES, groupSummary, groupsOf, matches, timing } from '../job-groups.js';
+import { STATES, groupSummary, groupsOf, hasJustFailed, jobsOf, timing } from '../job-groups.js';
 import { bulkButtons, jobButtons } from '../job-repairs.js';
+import { pager } from '../pages.js';
 import { href, submitsTo } from '../routes.js';
 import { read } from '../sources.js';
-import { commandLine, entityLink, field, input, loaded, note, readMore, table, total } from '../widgets.js';
+import { commandLine, entityLink, field, input, loaded, note, nothing, readMore, table, total } from '../widgets.js';
 
 const SHOWN_GROUPS = 30;
 const ROWS_PER_GROUP = 5;
@@ -24,9 +25,9 @@ const LISTS = {
 };
 
 /** Reporting a waiting job loads its entity, so fewer of those are read. */
-export function readJobs(list, job) {
-  const isSortedByName = list !== 'active' && list !== 'waiting';
-  return read('api/jobs', { list, job: isSortedByName ? job : undefined }, { isCostly: true, wanted: list === 'waiting' ? 500 : 2000 });
+export function readJobs(list, filter = {}) {
+  const options = { isCostly: true, wanted: list === 'waiting' ? 500 : 2000, isFleeting: ({ items }) => items.some(hasJustFailed) };
+  return read('api/jobs', { list, filter: JSON.stringify(filter) }, options);
 }
 
 function filters(filter) {
@@ -39,6 +40,8 @@ function filters(filter) {
       input('state', filter.state, { type: 'hidden' }),
       field('Kind', input('kind', filter.kind)),
       field('Job', input('job', filter.job)),
+      field('Step', input('step', filter.step)),
+      field('Signal', input('signal', filter.signal)),
       field('Error contains', input('error', filter.error)),
       field('Limit', input('limit', filter.limit)),
       h('button', 'Filter'),
@@ -55,40 +58,38 @@ function rowsOf({ id, jobs }, parameters) {
   const sorted = jobs.toSorted((a, b) => (a.failed_ms ?? 0) - (b.failed_ms ?? 0) || keyText(a).localeCompare(keyText(b), 'en', { numeric: true }));
   const page = parameters.group === id ? Number(parameters.page) || 0 : undefined;
   const [first, length] = page === undefined ? [0, ROWS_PER_GROUP] : [page * ROWS_PER_PAGE, ROWS_PER_PAGE];
-  const link = (to, text) => h('a', { href: href('jobs', { ...parameters, group: id, page: to }) }, text);
-  const further = first + length < jobs.length && (page === undefined ? link(0, `Show the other ${number(jobs.length - length)}`) : link(page + 1, 'Next page'));
-  return [jobTable(sorted.slice(first, first + length)), h('p.pages', page > 0 && link(page - 1, 'Previous page'), further)];
+  const url = (to) => href('jobs', { ...parameters, group: id, page: to });
+  const next = first + length < jobs.length && url((page ?? -1) + 1);
+  const nextText = page === undefined ? `Show the other ${number(jobs.length - length)}` : undefined;
+  return [jobTable(sorted.slice(first, first + length)), pager(id, { previous: page !== undefined && url(page > 0 ? page - 1 : undefined), next, nextText })];
 }
 
-function groupCard(group, { groups, given, parameters, partialStates }) {
-  const { id, jobs } = group;
+function groupCard(group, given, parameters, isPartial) {
   // The group has only the jobs that match the reader's filter, and so must its repair.
-  const filter = { ...group.filter, limit: given.limit ?? group.filter.limit };
-  if (given.error && !filter.error?.includes(given.error)) filter.error = given.error;
-  // Only the filter reaches the jobs that were not read. But it cannot tell all groups apart, such as jobs that fail alike in different steps.
-  const isPartial = partialStates.includes(filter.state);
-  const usesFilter = isPartial && !groups.some((other) => other !== group && other.jobs.some((job) => matches(job, filter)));
-  const head = h('div.head', groupSummary(group, isPartial), jobs.length > 1 && bulkButtons(filter, 'all', usesFilter ? undefined : jobs));
-  return h('article.card', { 'data-key': id }, head, rowsOf(group, parameters));
+  const filter = { ...group.flags, limit: [...new Set([...group.flags.limit, ...given.limit])], error: given.error, exact: true };
+  const head = h('div.head', groupSummary(group, isPartial), (group.jobs.length > 1 || isPartial) && bulkButtons(filter, 'all'));
+  return h('article.card', { 'data-key': group.id }, head, rowsOf(group, parameters));
 }
 
 export function jobs(parameters) {
   const state = Object.hasOwn(STATES, parameters.state) ? parameters.state : undefined;
-  const filter = { state, kind: parameters.kind, job: parameters.job, error: parameters.error, limit: parameters.limit };
+  const { kind, job, step, signal, error, limit } = parameters;
+  const fields = { state, kind, job, step, signal, error, limit };
+  const filter = { ...fields, limit: limit ? [limit] : [] };
   const lists = Object.entries(LISTS).filter(([, [states]]) => !state || states.includes(state));
-  const sources = lists.map(([list, [states, noun]]) => ({ source: readJobs(list, filter.job), states, noun }));
-  const current = sources.filter(({ source }) => source.data && !source.isOld);
-  const groups = groupsOf(current.flatMap(({ source }) => source.data.items).filter((job) => matches(job, filter)));
-  const partial = current.filter(({ source }) => source.data.next);
-  const partialStates = partial.flatMap(({ states }) => (states[0] === 'waiting' ? ['waiting'] : states));
+  const sources = lists.map(([list, [states, noun]]) => ({ source: readJobs(list, filter), states, noun }));
+  const groups = groupsOf(jobsOf(sources.map(({ source }) => source)));
+  const partial = sources.filter(({ source }) => source.data?.next && !source.isOld);
+  // Jobs that fail beside a wait are rare, so unread waiting jobs only put the groups of such jobs in doubt.
+  const isPartial = ({ flags }) => partial.some(({ states }) => states.includes(flags.state) && (states[0] !== 'waiting' || flags.state === 'waiting' || flags.signal || flags.sleep));
   const unknown = sources.find(({ source }) => !source.data || source.isOld)?.source;
-  const rest = ({ source, noun }) => readMore(source, `This page has read ${number(source.data.items.length)} of ${total(source.data)} ${noun}.`);
+  const rest = ({ source, noun }) => readMore(source, `This page has read ${number(source.data.read)} of ${total(source.data)} ${noun}.`);
   const content = [
-    filters(filter),
-    h('div.head', state && note(STATES[state][2]), state && groups.length > 1 && bulkButtons(filter, 'all that match')),
-    h('div', { id: 'groups' }, groups.slice(0, SHOWN_GROUPS).map((group) => groupCard(group, { groups, given: filter, parameters, partialStates }))),
+    filters(fields),
+    h('div.head', state && note(STATES[state][2]), state && (groups.length > 1 || partial.length > 0) && bulkButtons(filter, 'all that match')),
+    h('div', { id: 'groups' }, groups.slice(0, SHOWN_GROUPS).map((group) => groupCard(group, filter, parameters, isPartial(group)))),
     h('div', groups.length > SHOWN_GROUPS && note(`${count(groups.length - SHOWN_GROUPS, 'smaller group is', 'smaller groups are')} not shown. Narrow the filter.`)),
-    h('div', unknown ? loaded(unknown, () => []) : !groups.length && h('p.empty', partial.length ? 'None of the jobs that were read matches.' : 'No job matches.')),
+    h('div', unknown ? loaded(unknown, () => []) : !groups.length && nothing(partial.length ? 'None of the jobs that were read matches.' : 'No job matches.', kind)),
     h('div', partial.map(rest)),
     commandLine(stateCommand('jobs', [], filter)),
   ];

@@ -42,14 +42,19 @@ function buttons(limit) {
     fields: () => numberFields(limit),
     ...override(limit),
   });
-  const verb = isPaused(limit) ? 'Resume' : 'Reset';
-  const reset = changeButton(verb, {
-    title: `${verb} the limit ${limit.name}?`,
+  const resume = changeButton('Resume', {
+    title: `Resume the limit ${limit.name}?`,
+    effect: 'The numbers from before the pause apply again, also those that an operator has set. Queued steps begin as those allow.',
+    command: () => stateCommand('limits', [], { resume: limit.name }),
+    request: () => ['api/limits/resume', { name: limit.name }],
+  });
+  const reset = changeButton('Reset', {
+    title: `Reset the limit ${limit.name}?`,
     effect: "The program's numbers apply again, in place of all that an operator has set. Queued steps begin as those allow.",
     command: () => stateCommand('limits', [], { unset: limit.name }),
     request: () => ['api/limits/unset', { name: limit.name }],
   });
-  return h('div.buttons', { 'data-key': `${verb} ${limit.is_overridden}` }, !isPaused(limit) && pause, change, limit.is_overridden && reset);
+  return h('div.buttons', { 'data-key': `${isPaused(limit)} ${limit.is_overridden}` }, isPaused(limit) ? resume : pause, change, limit.is_overridden && reset);
 }
 
 function allowance({ concurrency, per_key: perKey, rate }) {

@@ -3,7 +3,7 @@
 import { stateCommand, statusCommand } from '../commands.js';
 import { h } from '../dom.js';
 import { count, duration, number, sentence, visible } from '../format.js';
-import { groupSummary, groupsOf } from '../job-groups.js';
+import { groupSummary, groupsOf, hasJustFailed, jobsOf } from '../job-groups.js';
 import { href } from '../routes.js';
 import { commandLine, loaded, name, note, section, when } from '../widgets.js';
 import { readJobs } from './jobs.js';
@@ -32,6 +32,7 @@ const CONDITIONS = new Map(Object.entries({
   'timers-failing': ['Timers fail', 'timers'],
   'timers-late': ['Timers are late', 'load'],
   'messages-failing': ['Inboxes are blocked', 'messages'],
+  'messages-rejected': ['Messages were rejected', 'messages'],
   'messages-late': ['Messages are late', 'messages'],
   'jobs-failed': ['Jobs have failed for good', 'jobs', { state: 'failed' }],
   'jobs-failing': ['Jobs are failing', 'jobs', { state: 'failing' }],
@@ -58,9 +59,9 @@ function conditionCard([id, condition]) {
   return card(id, { isSevere: condition.is_severe, title, link: view && href(view, parameters), age, details: [details, further] });
 }
 
-/** The card for the jobs of a list that are in a state, if there are any. `predicates` are those for one job and for several. */
-function jobCard(source, state, predicates, condition) {
-  const jobs = source?.data?.items.filter((job) => job.state === state) ?? [];
+/** The card for those of the jobs that are in a state, if there are any. `source` is their list. `predicates` are those for one job and for several. */
+function jobCard(all, source, state, predicates, condition) {
+  const jobs = all.filter((job) => job.state === state);
   if (!jobs.length) return undefined;
   const isPartial = Boolean(source.data.next);
   const groups = groupsOf(jobs);
@@ -97,12 +98,15 @@ function problems({ problems: conditions }, hasEntities) {
   const reported = conditions['signals-unread'] && readJobs('reported');
   const inboxes = conditions['messages-failing'] && readInboxes();
   const failing = conditions['jobs-failing'];
+  const all = jobsOf([kept, active, reported]);
+  // A job that has just failed gets a card once it is kept, or the handler of its failure has begun something.
+  const jobs = all.filter((job) => !hasJustFailed(job));
   // A list has the exact number and the errors, so its card takes the place of the condition's.
   const listed = [
-    ['jobs-failed', kept, jobCard(kept, 'failed', ['has failed for good, and can be resumed', 'have failed for good, and can be resumed'])],
-    ['jobs-failing', active, jobCard(active, 'failing', ['is failing, and is retried', 'are failing, and are retried'], failing)],
-    ['jobs-failing', active, jobCard(active, 'compensating', ['has failed for good, and is compensating', 'have failed for good, and are compensating'], failing)],
-    ['signals-unread', reported, jobCard(reported, 'unread', ['has left signals unread', 'have left signals unread'])],
+    ['jobs-failed', kept, jobCard(jobs, kept, 'failed', ['has failed for good, and can be resumed', 'have failed for good, and can be resumed'])],
+    ['jobs-failing', active, jobCard(jobs, active, 'failing', ['is failing, and is retried', 'are failing, and are retried'], failing)],
+    ['jobs-failing', active, jobCard(jobs, active, 'compensating', ['has failed for good, and is compensating', 'have failed for good, and are compensating'], failing)],
+    ['signals-unread', reported, jobCard(jobs, reported, 'unread', ['has left signals unread', 'have left signals unread'])],
     ['messages-failing', inboxes, inboxCard(inboxes, conditions['messages-failing'])],
   ].filter(([, source]) => source);
   const isCovered = (id) => listed.some(([own, source, shown]) => own === id && !source.isOld && (shown || (source.data && !source.data.next)));
@@ -116,12 +120,14 @@ function problems({ problems: conditions }, hasEntities) {
   const sources = [kept, active].filter(Boolean);
   const unknown = sources.find((source) => source.isOld) ?? sources.find((source) => !source.data || source.data.isPartial);
   const isPartial = active?.data?.next && !unknown;
+  const justFailed = all.length - jobs.length;
   return section(
     'problems',
     ['Problems', cards.length > 0 && number(cards.length)],
     h('ul.problems', cards),
-    h('div', unknown ? loaded(unknown, () => !unknown.isOld && h('p.note.loading', 'Reading the jobs…')) : !cards.length && h('p.all-well', 'Nothing is wrong.')),
-    h('div', isPartial && note(`Only the first ${number(active.data.items.length)} running jobs were checked. The nodes report any job that fails three times.`)),
+    h('div', unknown ? loaded(unknown, () => !unknown.isOld && h('p.note.loading', 'Reading the jobs…')) : !cards.length && !justFailed && h('p.all-well', 'Nothing is wrong.')),
+    h('div', justFailed > 0 && note(h('a', { href: href('jobs') }, `${count(justFailed, 'job has', 'jobs have')} just failed for good.`))),
+    h('div', isPartial && note(`Only the first ${number(active.data.read)} running jobs were checked. The nodes report any job that fails three times.`)),
     commandLine(statusCommand()),
     hasEntities && commandLine(stateCommand('jobs', [], { failed: true })),
   );

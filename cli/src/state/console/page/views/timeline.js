@@ -4,7 +4,7 @@ import { entityOf } from '../api.js';
 import { entityCommand } from '../commands.js';
 import { h } from '../dom.js';
 import { count, isNever, time } from '../format.js';
-import { STATES, errorOf, place, stateBadge, withoutPlace } from '../job-groups.js';
+import { STATES, errorOf, hasJustFailed, place, stateBadge, withoutPlace } from '../job-groups.js';
 import { jobButtons } from '../job-repairs.js';
 import { href } from '../routes.js';
 import { read } from '../sources.js';
@@ -110,7 +110,7 @@ function draw(timeline, job, history) {
 
 /** `history` is the entity's, once it has been read. */
 export function timeline(job, history) {
-  const head = h('div.head', h('div', h('h3', 'Job ', name(job.job), ' ', stateBadge(job.state)), note(STATES[job.state][2])), jobButtons(job));
+  const head = h('div.head', h('div', h('h3', 'Job ', name(job.job), ' ', stateBadge(job)), !hasJustFailed(job) && note(STATES[job.state][2])), jobButtons(job));
   const steps = loaded(read('api/entity/job', { ...entityOf(job), job: job.job }), (data) => draw(data, job, history));
   return h('article.card', { 'data-key': job.job }, head, steps, commandLine(entityCommand('jobs', job, { job: job.job })));
 }
