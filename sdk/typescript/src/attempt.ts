@@ -7,7 +7,7 @@ import { FunkError } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
 import { logIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
-import { bodyOf, checkName, isValidName, never, operation, request, requireV2, run, type Reply, type Stored } from './protocol.js';
+import { bodyOf, checkName, isValidName, never, operation, request, run, type Reply, type Stored } from './protocol.js';
 import { Replay } from './replay.js';
 import { decodeResult, encodeResult, type Reading } from './results.js';
 import { CONFLICT, type Session } from './session.js';
@@ -35,12 +35,8 @@ const stopped = new Map<string, Promise<void>>();
 
 /** What the proxy and the program say about a job. */
 export interface Setup {
-  /** Whether the proxy stores the errors of steps, and has races. */
-  hasWorkflows: boolean;
-  /** Whether it has outcomes of earlier attempts. */
+  /** Whether the proxy has outcomes of earlier attempts. */
   hasReplay: boolean;
-  /** Whether it gives each try a transaction, and has kept jobs and versions. */
-  hasTries: boolean;
   /** The version under which the job began, unless it begins now. */
   begunVersion: number | undefined;
   /** The version in which this program has the job. */
@@ -109,16 +105,14 @@ export class Attempt {
     readonly session: Session,
     readonly setup: Setup,
   ) {
-    session.hasTries = setup.hasTries;
     session.currentTry = () => this.#caller()?.transaction;
-    session.requireTries = (feature) => this.requireTries(feature);
     session.onEnd = session.onSuspend = () => {
       // That commit may have ended the job.
       this.#permits?.drop();
       this.#notify();
     };
-    this.#permits = setup.hasTries && !setup.marksSteps ? new Permits() : undefined;
-    this.#due = new Due(session.url, setup.hasTries, () => [...this.#pending.keys()], () => this.#notify());
+    this.#permits = setup.marksSteps ? undefined : new Permits();
+    this.#due = new Due(session.url, () => [...this.#pending.keys()], () => this.#notify());
   }
 
   /** The try whose action is calling. Unless the kind is strict, what a successful try leaves running belongs to its caller. */
@@ -171,16 +165,7 @@ export class Attempt {
     }
   }
 
-  requireWorkflows(): void {
-    if (!this.setup.hasWorkflows) this.abort(excuse(new FunkError(501, 'this needs funk proxy 0.1.3 or later on all nodes')));
-  }
-
-  requireTries(feature: string): void {
-    if (!this.setup.hasTries) this.abort(excuse(new FunkError(501, `${feature} needs funk proxy 0.1.4 or later on all nodes`)));
-  }
-
   path(resource: string, name: string): string {
-    requireV2(this.session.url, 'steps and waits');
     return `/${resource}/${checkName(name)}`;
   }
 
@@ -242,8 +227,8 @@ export class Attempt {
   /** Returns when a pending operation should ask again, or `cancel` has aborted. Ends the attempt if all are pending. */
   async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean, contest?: Contest): Promise<void> {
     const { session } = this;
-    // Asking would commit the handler's last changes, or half of a try's if the proxy has one transaction for all.
-    const mustWait = () => session.own.isLocked && (this.setup.hasTries ? this.#hasReturned && !caller : this.#hasReturned || this.#actions > 0);
+    // Asking would commit the handler's last changes.
+    const mustWait = () => session.own.isLocked && this.#hasReturned && !caller;
     const canContinue = () => {
       if (this.#failure || cancel?.aborted) return true;
       if (!mustWait()) return this.#due.has(name) || !!isDecided?.();
@@ -291,8 +276,6 @@ export class Attempt {
   }
 
   async step<R>(plan: StepPlan<R>): Promise<R> {
-    if (plan.policy) this.requireWorkflows();
-    if (plan.retry) this.requireTries('the option retry');
     if (plan.limit) this.#checkMayQueue(plan.name);
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
     const misuse = this.#replay.misuse('steps', plan.name);
@@ -312,7 +295,7 @@ export class Attempt {
 
   #checkMayQueue(name: string): void {
     const caller = this.#caller();
-    if (!caller) return this.requireTries('the option limit');
+    if (!caller) return;
     const error = excuse(new TypeError(`the step "${name}" has a limit, and could deadlock inside another step; put the limit on the outer step`));
     // An action that catches the error must not store a result without this step.
     for (let outer: Try | undefined = caller; outer; outer = outer.caller) outer.transaction.failure ??= { error };
@@ -376,7 +359,7 @@ export class Attempt {
   async #runTry<R>(plan: StepPlan<R>, { caller, cancel, update, isFirst }: Call): Promise<{ result: R } | Raised | 'pending' | 'retried'> {
     const { session, setup } = this;
     const { name, limit } = plan;
-    const query = setup.hasTries ? `?errors=true&tries=true${limit ? `&${limit}` : ''}` : setup.hasWorkflows ? '?errors=true' : '';
+    const query = `?errors=true&tries=true${limit ? `&${limit}` : ''}`;
     const begin = () => session[isFirst ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
     this.#due.forget(name);
     const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
@@ -447,9 +430,6 @@ export class Attempt {
     await this.orAbort(() => session.checkCalls(failed.transaction));
     // The job must not take a cancellation for a failure of the outside service.
     if (error === ENDED || session.controller.isAborted || isExcused(error)) this.abort(error);
-    // Nothing of an update may stay, even in a transaction that it shares with other changes.
-    if (failed.update && failed.transaction.isShared) await this.orAbort(() => session.end('rollback', session.own));
-    if (!setup.hasWorkflows) return { error, at };
     this.#replay.stop();
     // Only the proxy now knows which steps have results.
     this.#permits = undefined;
@@ -458,7 +438,7 @@ export class Attempt {
       error === NOT_YET ? '' : storeError({ error, at }, setup.isStrict),
     ] as const);
     const path = `/steps/${plan.name}/error${parameters && `?${parameters}`}`;
-    const send = () => this.#send(() => session.failTry(failed.transaction, path, body, parameters !== ''), cancel, failed.update);
+    const send = () => this.#send(() => session.failTry(failed.transaction, path, body), cancel, failed.update);
     const { status } = await (plan.contest?.report(send, (reply) => reply.status !== PENDING) ?? send());
     if (status === PENDING) return 'retried';
     return setup.isStrict ? this.orAbort(() => ({ ...loadError(body, true, error), original: error })) : { error, at };
@@ -504,7 +484,6 @@ export class Attempt {
 
   /** Makes this the attempt's one wait, and returns its path. */
   #beginWait(resource: string, name: string, time: () => string | undefined): string {
-    const { hasReplay, hasWorkflows } = this.setup;
     try {
       if (this.#wait !== undefined) {
         throw excuse(new TypeError(`the job waits for "${this.#wait}" and "${name}" at once; use job.race() for the first of them, or wait for one after the other`));
@@ -513,8 +492,8 @@ export class Attempt {
       if (misuse) throw misuse;
       this.#wait = name;
       this.#permits?.take(name);
-      const parameters = [time(), hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, hasWorkflows && 'poll=true'].filter(Boolean).join('&');
-      return this.path(resource, name) + (parameters && `?${parameters}`);
+      const parameters = [time(), this.setup.hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, 'poll=true'].filter(Boolean).join('&');
+      return `${this.path(resource, name)}?${parameters}`;
     } catch (error) {
       return this.abort(error);
     }
@@ -522,11 +501,10 @@ export class Attempt {
 
   /** Declines a job that a newer program has begun, and announces the version of one that begins now. */
   async #agreeOnVersion(): Promise<void> {
-    const { begunVersion, version, hasTries } = this.setup;
+    const { begunVersion, version } = this.setup;
     if (begunVersion !== undefined && begunVersion > version) {
       throw excuse(new FunkError(501, `the job has begun under a newer version (${begunVersion}; this program has ${version}); finish the rollout`));
     }
-    if (version > 1 && !hasTries) throw excuse(new FunkError(501, 'a job with a version needs funk proxy 0.1.4 or later on all nodes'));
     if (version > 1 && begunVersion === undefined) await request('PUT', `${this.session.url}/version`, { body: String(version) });
   }
 
@@ -562,14 +540,12 @@ export class Attempt {
     const { session, setup } = this;
     const { signal } = session.controller;
     await this.inTurn(async () => {
-      if (!session.own.hasChanges) return;
-      // In a shared transaction they may be those of a running step, which must not store its result either.
-      await (setup.hasTries || this.#actions === 0 ? session.end('rollback', session.own) : session.abort());
+      if (session.own.hasChanges) await session.end('rollback', session.own);
     }).catch(() => {});
     await this.#until(() => this.#open === 0 || session.isSuspended || signal.aborted);
     const unhandled = causes(error);
     const steps: string[] = [];
-    for (const [name, raised] of setup.hasWorkflows ? [...this.#raised].reverse() : []) {
+    for (const [name, raised] of [...this.#raised].reverse()) {
       if (!unhandled.has(raised.error)) continue;
       steps.push(name);
       // The original may wrap the error of a step inside this one, or a `GiveUp` that was too large to store.
@@ -580,14 +556,14 @@ export class Attempt {
     }
     const reason = mayGiveUp ? [...unhandled].map(reasonToGiveUp).find(Boolean) : undefined;
     // A job that has given up may be resumed, and must then run these steps again.
-    const reports = reason === undefined || setup.hasTries ? steps.map((name) => operation('DELETE', `/steps/${name}/error`)) : [];
+    const reports = steps.map((name) => operation('DELETE', `/steps/${name}/error`));
     // As bytes, because the cut may split a surrogate pair.
     const text = Buffer.from(reason?.slice(0, MAX_REASON_CHARACTERS) ?? '');
-    if (reason !== undefined) reports.push(operation('POST', setup.hasTries && error instanceof Unstorable ? '/fail?keep=true' : '/fail', text));
+    if (reason !== undefined) reports.push(operation('POST', error instanceof Unstorable ? '/fail?keep=true' : '/fail', text));
     if (reports.length === 0 || signal.aborted || session.isSuspended) return;
     await session.abort();
     // The rollback clears an error, which would fail the next operation.
-    await run(requireV2(session.url, 'jobs that give up'), [operation('POST', '/rollback'), ...reports]);
+    await run(session.url, [operation('POST', '/rollback'), ...reports]);
   }
 
   /** After the response: stops what the attempt has left running. */

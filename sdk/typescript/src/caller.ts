@@ -11,9 +11,5 @@ export class WrongCaller extends FunkError {
   }
 }
 
-export function callerOf(header: (name: string) => string | undefined): string {
-  // A proxy before 0.1.2 sets no funk-caller, and passes on a client's. But every proxy adds itself to the Via of clients alone.
-  const hops = header('via')?.split(',') ?? [];
-  if (hops.some((hop) => hop.trim().split(' ')[1] === 'funk')) return 'client';
-  return header('funk-caller') ?? ['timer', 'job'].find((name) => header(`funk-${name}`) !== undefined) ?? 'message';
-}
+/** The proxy removes `funk-caller` from clients' requests, and sets it again only on those with an entity. */
+export const callerOf = (header: (name: string) => string | undefined): string => header('funk-caller') ?? 'client';

@@ -6,7 +6,7 @@ import { json } from './codecs.js';
 import { FunkError, PlatformError } from './error.js';
 import { JobFailed } from './failures.js';
 import { decodeReply, encodeMessage, type Message } from './messages.js';
-import { address, bodyOf, checkName, never, query, request, requireV2, secretUrl, type Body, type Stored } from './protocol.js';
+import { address, bodyOf, checkName, never, query, request, secretUrl, type Body, type Stored } from './protocol.js';
 import type { Session } from './session.js';
 import { enclosingTry, tryHasEnded } from './tries.js';
 
@@ -53,7 +53,7 @@ export function retry<R>(session: Session | undefined, attempt: (url: string) =>
   async function once() {
     live = session?.isClosed === false ? session : undefined;
     await live?.ready();
-    return attempt(requireV2(live?.url ?? (await secretUrl()), 'calls, queries and waiting for a log'));
+    return attempt(live?.url ?? (await secretUrl()));
   }
   return withBackoff(session, once, (error) => (live?.isClosed === true && isExpired(error)) || isRetryable(error), signal);
 }
@@ -83,7 +83,7 @@ async function callWithDerivedKey<R>(session: Session, post: (url: string, heade
   try {
     return await withBackoff(session, () => {
       attempts++;
-      return post(requireV2(session.url, 'calls'), headers);
+      return post(session.url, headers);
     }, isTransient);
   } catch (error) {
     if (attempts === 1 && isExpired(error) && hasEnded()) return undefined;

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { request } from './protocol.js';
 
-/** How often they ask a proxy that cannot tell them. */
+/** How often they ask after a request for the due ones has failed. */
 const POLL_INTERVAL_MS = 100;
 /** Stands for the wait. No step has this name. */
 export const WAIT = '';
@@ -11,10 +11,10 @@ export class Due {
   /** The proxy may name one before its reply 205 has arrived. */
   readonly #names = new Set<string>();
   #watcher: AbortController | undefined;
+  #hasFailed = false;
 
   constructor(
     private readonly url: string,
-    private isAnnounced: boolean,
     /** The names of all that are pending. */
     private readonly pending: () => string[],
     private readonly onChange: () => void,
@@ -45,13 +45,13 @@ export class Due {
   }
 
   async #next(signal: AbortSignal): Promise<string[]> {
-    if (!this.isAnnounced) return sleep(POLL_INTERVAL_MS, undefined, { ref: false }).then(this.pending);
+    if (this.#hasFailed) return sleep(POLL_INTERVAL_MS, undefined, { ref: false }).then(this.pending);
     try {
       const { wait, steps } = JSON.parse((await request('GET', `${this.url}/due`, { signal })).text) as { wait: boolean; steps: string[] };
       return wait ? [WAIT, ...steps] : steps;
     } catch {
       // Names may be lost. If the attempt cannot continue, its next request says why.
-      this.isAnnounced = false;
+      this.#hasFailed = true;
       return [];
     }
   }

@@ -8,7 +8,7 @@ import { logIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import { encodeMessage, type Message } from './messages.js';
-import { address, bodyOf, checkName, checkNewName, query, requireV2, type Body, type Stored } from './protocol.js';
+import { address, bodyOf, checkName, checkNewName, query, type Body, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
 import { escapeTerm, unescapeBytes, type Term } from './terms.js';
@@ -123,7 +123,6 @@ export class Entity<T = unknown> {
     // In the session, so that it also covers a value that middleware without the kind sets.
     if (definition?.indexes.size) {
       session.deriveTerms = (stored, previous) => {
-        requireV2(session.url, 'indexes');
         this.#requireAttached(definition);
         return definition.deriveTerms(stored, previous);
       };
@@ -132,7 +131,6 @@ export class Entity<T = unknown> {
 
   /** Which attempt of its timer, message or job this is, from 1. A job counts anew after a wait or a new result. Anywhere else it is 1. */
   get attempt(): number {
-    requireV2(this.#session.url, 'attempt numbers');
     return Number(this.#attempt ?? 1);
   }
 
@@ -198,7 +196,6 @@ export class Entity<T = unknown> {
 
   /** The entity's terms in an index, encoded. */
   async terms(index: string): Promise<Uint8Array[]> {
-    requireV2(this.#session.url, 'indexes');
     return json.decode<{ terms: string[] }>((await this.#session.read(`/indexes/${checkName(index)}`)) ?? '').terms.map(unescapeBytes);
   }
 
@@ -242,7 +239,6 @@ export class Entity<T = unknown> {
 
   /** Sets a timer that fires until it is cancelled or replaced, and only once after downtime. Setting it again in the same way changes nothing. */
   setRepeatingTimer(name: string, repeat: Repeat): void {
-    requireV2(this.#session.url, 'repeating timers');
     this.#requireHandler(this.#definition, 'timer', checkNewName(name));
     this.#session.write('PUT', `/timers/${name}?${repetition(repeat)}`);
   }
@@ -288,7 +284,6 @@ export class Entity<T = unknown> {
 
   #startJob(name: string, parameters: string): void {
     this.#requireHandler(this.#definition, 'job', checkNewName(name));
-    if (parameters) requireV2(this.#session.url, 'policies for retries');
     this.#session.write('PUT', `/jobs/${name}${parameters && `?${parameters}`}`);
   }
 
@@ -299,7 +294,6 @@ export class Entity<T = unknown> {
    * `true` does not promise that the job reads it: see {@link Kind.onUnread}.
    */
   signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
-    requireV2(this.#session.url, 'signals');
     const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
     return logIfIgnored(sent.then(({ status }) => status === 204));
   }
@@ -314,7 +308,6 @@ export class Entity<T = unknown> {
   #ifUnread(): string {
     const definition = this.#definition;
     if (!definition?.onUnread && !definition?.hasStrictJobs) return '';
-    this.#session.requireTries?.('a signal of a kind with strictJobs or onUnread()');
     if (!definition.onUnread) return '?unread=report';
     this.#requireAttached(definition);
     return '?unread=hand_back';
@@ -343,7 +336,6 @@ export class Entity<T = unknown> {
    */
   resumeJob(name: string): Promise<boolean> {
     this.#requireHandler(this.#definition, 'job', checkName(name));
-    this.#session.requireTries?.('resumeJob()');
     return logIfIgnored(this.#session.writeNow('POST', `/jobs/${name}/resume`, '').then(({ status }) => status === 204));
   }
 
@@ -393,7 +385,6 @@ export class Entity<T = unknown> {
 
   /** The path of an index whose terms the program sets one by one. */
   #undeclared(index: string): string {
-    requireV2(this.#session.url, 'indexes');
     if (this.#definition?.indexes.has(index)) throw new TypeError(`the terms of the index ${index} come from the value; change that with set()`);
     return `/indexes/${checkName(index)}`;
   }

@@ -9,7 +9,6 @@ import { contentTypeOf, FunkError, isForClient, PlatformError } from './error.js
 import { Head, serverHead } from './head.js';
 import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
 import { checkTokenByFile, ForeignRequest, requireOwnProxy, type Peer } from './own-proxy.js';
-import { isV2 } from './protocol.js';
 import { Session } from './session.js';
 
 export type AnyHeaders = Headers | IncomingHttpHeaders;
@@ -65,9 +64,8 @@ function admit(request: IncomingMessage | Request): Promise<void> | undefined {
   return header(request.headers, 'funk-state') === undefined ? undefined : requireOwnProxy(peerOf(request), header(request.headers, 'funk-token'));
 }
 
-/** A proxy without kinds passes on a client's `funk-kind`. */
 export function kindOf(headers: AnyHeaders): string {
-  return (isV2(header(headers, 'funk-state') ?? '') && header(headers, 'funk-kind')) || DEFAULT_KIND;
+  return header(headers, 'funk-kind') ?? DEFAULT_KIND;
 }
 
 /** Fails unless the proxy has locked the entity that the program has authorised. A 500 has no key, which may be a secret. */
@@ -104,8 +102,7 @@ export function open<T>(request: Incoming, response: ServerResponse | undefined,
   } else if (!existing && request.signal) {
     cancelWithSignal(request.signal, session.controller);
   }
-  // An older proxy passes on a client's.
-  const failure = isV2(url) ? get('funk-failure') : undefined;
+  const failure = get('funk-failure');
   // Spelt out, because spreading two objects into one is slow in V8.
   const origin = {
     kind: kindOf(request.headers),

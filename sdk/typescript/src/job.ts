@@ -112,7 +112,6 @@ export class Job<T = unknown> extends Entity<T> {
   get tryNumber(): number {
     const current = enclosingTry(this.#session);
     if (!current) throw new TypeError('only the action of a step has a tryNumber; outside one, use attempt');
-    this.#attempt.requireTries('tryNumber');
     return current.number;
   }
 
@@ -157,7 +156,6 @@ export class Job<T = unknown> extends Entity<T> {
   async keepSteps(): Promise<void> {
     if (this.jobFailure === undefined) throw new TypeError('only the handler of a failure can keep the steps; call keepSteps() in onJobFailed()');
     return this.#attempt.track(async () => {
-      this.#attempt.requireTries('keepSteps()');
       this.#session.write('PUT', '/keep');
     });
   }
@@ -165,7 +163,6 @@ export class Job<T = unknown> extends Entity<T> {
   /** The id of a step whose action may have run, with or without a result. `undefined` if it has never begun. Compensate by this id. */
   begun(name: string): Promise<string | undefined> {
     return this.#attempt.track(async () => {
-      this.#attempt.requireWorkflows();
       return (await this.#read(name, '/id'))?.toString();
     });
   }
@@ -219,7 +216,6 @@ export class Job<T = unknown> extends Entity<T> {
       return () => hasEnded;
     }
     return attempt.track(async () => {
-      attempt.requireWorkflows();
       const { signal } = attempt;
       const ignoreSignal = whenAborted(signal, () => contest.end(undefined, signal.reason));
       try {
@@ -241,7 +237,6 @@ export class Job<T = unknown> extends Entity<T> {
    * What the job's handler returns is ignored.
    */
   setResult<R>(value: R, codec: Codec<R> = json): void {
-    this.#attempt.requireWorkflows();
     this.#session.write('PUT', '/result', this.#attempt.encode(this.jobName, value, codec));
   }
 
@@ -279,7 +274,6 @@ export class Job<T = unknown> extends Entity<T> {
 
   #wait<S>(resource: string, name: string, when: () => string | undefined, codec: Codec<S>): Promise<S | undefined> {
     return this.#attempt.track(async () => {
-      if (resource === 'events') this.#attempt.requireWorkflows();
       const reply = await this.#attempt.wait(resource, name, when);
       return reply.status === 200 ? this.#attempt.decode(bodyOf(reply), codec) : undefined;
     });

@@ -8,7 +8,7 @@ import { PlatformError } from './error.js';
 import { logIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import { isMergeable, Merger } from './merger.js';
-import { address, query, request, requireV2, secretUrl, submit, type Reply } from './protocol.js';
+import { address, query, request, secretUrl, submit, type Reply } from './protocol.js';
 import { Session } from './session.js';
 
 /** The proxy's default `--lock-timeout`, after which a transaction can no longer commit. */
@@ -102,25 +102,21 @@ class Queue {
 
 const queues = new Map<string, Queue>();
 
-async function begin(kind: string, parameters: string): Promise<IncomingHttpHeaders> {
-  const secret = await secretUrl();
-  if (kind !== DEFAULT_KIND) requireV2(secret, 'kinds');
-  return (await request('POST', `${secret}?${parameters}`)).headers;
+async function begin(parameters: string): Promise<IncomingHttpHeaders> {
+  return (await request('POST', `${await secretUrl()}?${parameters}`)).headers;
 }
 
 /** `again` has the parameters of another transaction in the same epoch. */
-function openSession(queue: Queue, turn: Turn, begun: Begun, kind: string, again: string): Session {
+function openSession(queue: Queue, turn: Turn, begun: Begun, again: string): Session {
   const session = new Session(begun.headers.location ?? '', 'outside');
   session.onEnd = () => queue.leave(turn);
   session.cursor = begun.headers['funk-cursor']?.toString();
-  // A proxy before 0.1.3 sends no cursor, and cannot share commits.
-  if (!session.cursor) return session;
   session.submit = (url, body) => queue.submit(turn, url, body);
-  session.merge = (writes) => queue.merge(turn, begun, writes, () => new Merger(session.url, again, (parameters) => begin(kind, parameters)));
+  session.merge = (writes) => queue.merge(turn, begun, writes, () => new Merger(session.url, again, begin));
   if (begun.merger) {
     session.begin = async () => {
       await queue.merged;
-      const headers = await begin(kind, again);
+      const headers = await begin(again);
       session.url = headers.location ?? '';
       session.cursor = headers['funk-cursor']?.toString();
     };
@@ -144,9 +140,9 @@ async function run<T, R>(kind: string, id: Key, work: (entity: Entity<T>) => R |
   const timer = setTimeout(leave, MAX_TURN_MS).unref();
   try {
     if (!prepared) await queue.merged;
-    const begun = prepared ?? { headers: await begin(kind, turn.parameters) };
+    const begun = prepared ?? { headers: await begin(turn.parameters) };
     const origin = { kind, key, epoch: String(begun.headers['funk-epoch']) };
-    const session = (turn.session = openSession(queue, turn, begun, kind, parametersFor(origin.epoch)));
+    const session = (turn.session = openSession(queue, turn, begun, parametersFor(origin.epoch)));
     const result = await running.run(session, work, new Entity(session, origin, definition));
     await (session.isClosed ? session.ended : session.end('commit'));
     return result;

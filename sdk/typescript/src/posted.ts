@@ -42,9 +42,7 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
   const has = (name: string) => header(headers, name) !== undefined;
   const { version, markSteps } = definition.jobSettings(job);
   return new Attempt(session, {
-    hasWorkflows: has('funk-steps'),
     hasReplay: has('funk-replay'),
-    hasTries: has('funk-tries'),
     begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
     version,
     marksSteps: markSteps || has('funk-failure'),
@@ -56,7 +54,7 @@ function handleJob(definition: Definition<unknown>, session: Session, job: Job):
   const handler = definition.handler('job', job.jobName);
   if (job.jobFailure === undefined) return handler(job as never, suffix(job.jobName) as never);
   if (definition.onJobFailed) return definition.onJobFailed(job as never, job.jobFailure as never);
-  if (session.hasTries) session.write('PUT', '/keep?exhausted=true');
+  session.write('PUT', '/keep?exhausted=true');
 }
 
 /** The proxy sends its message again while more signals are left. */

@@ -49,14 +49,6 @@ export function request(method: Method, url: string, { body = '', onHead, ...opt
   });
 }
 
-/** Whether the proxy has kinds and calls. A client can forge a header that an older proxy does not know, but never this URL. */
-export const isV2 = (url: string): boolean => /\/f0000002[0-9a-f]{24}$/.test(url);
-
-export function requireV2(url: string, features: string): string {
-  if (isV2(url)) return url;
-  throw new FunkError(500, `${features} need a newer proxy; upgrade it`);
-}
-
 /** The URL for what belongs to no request. Each start of the proxy writes a new one. */
 export async function secretUrl(): Promise<string> {
   const file = process.env['FUNK_STATE_URL_FILE'];
@@ -65,9 +57,9 @@ export async function secretUrl(): Promise<string> {
   return readFileSync(file, 'utf8');
 }
 
-/** The parameters that name an entity. A proxy without kinds rejects `kind`. */
+/** The parameters that name an entity. */
 export function address(kind: string, key: string): string {
-  return `key=${escape(key)}${kind === 'proxy' ? '' : `&kind=${escape(kind)}`}`;
+  return `key=${escape(key)}&kind=${escape(kind)}`;
 }
 
 /** One element of a batch, as JSON. */

@@ -1,7 +1,7 @@
 import { running } from './calls.js';
 import { Controller } from './cancellation.js';
 import { PlatformError } from './error.js';
-import { bodyOf, changesHeader, isV2, never, operation, request, requireV2, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
+import { bodyOf, changesHeader, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 import { Transaction } from './transaction.js';
 import { tryHasEnded } from './tries.js';
 
@@ -28,10 +28,6 @@ export class Session {
   readonly own = new Transaction();
   /** In a job: the transaction of the try whose action is calling, if any. */
   currentTry: (() => Transaction | undefined) | undefined;
-  /** Whether the proxy keeps the transactions of tries apart. */
-  hasTries = false;
-  /** In a job: ends the attempt if the proxy is too old for a feature. */
-  requireTries: ((feature: string) => void) | undefined;
   /** Whether the status of the response has discarded changes. */
   hasDiscarded = false;
   /** The last commit or rollback. */
@@ -51,7 +47,7 @@ export class Session {
   isCutOff = false;
   /** Outside a request: binds the readers of a log to the entity as this transaction has found it. */
   cursor: string | undefined;
-  /** Outside a request: sends the last changes and commits, if the proxy lets transactions share commits. */
+  /** Outside a request: sends the last changes and commits. Transactions that follow each other share commits. */
   submit: SendBatch | undefined;
   /** Outside a request: may take over the changes of a transaction that has not used its URL. */
   merge: ((writes: string[]) => Promise<Reply> | undefined) | undefined;
@@ -86,36 +82,22 @@ export class Session {
     return this.currentTry?.() ?? this.own;
   }
 
-  /** The transaction that has the caller's changes. */
-  #target(caller = this.#caller): Transaction {
-    return caller.isShared ? this.own : caller;
-  }
-
-  /** The same for a use of the URL. A proxy before 0.1.4 has one transaction for a job, so a try shares that from then on. */
-  #urlTarget(caller = this.#caller): Transaction {
-    if (!this.hasTries && caller !== this.own && !caller.isShared) {
-      this.own.absorb(caller);
-      caller.isShared = true;
-    }
-    return this.#target(caller);
-  }
-
   get isClosed(): boolean {
     return this.#isClosed;
   }
 
   /** Whether the caller may have the key's lock. */
   get isLocked(): boolean {
-    return this.#target().isLocked;
+    return this.#caller.isLocked;
   }
 
   get isInTransaction(): boolean {
-    return !this.#isClosed && (this.isLocked || this.#target().hasChanges);
+    return !this.#isClosed && (this.isLocked || this.#caller.hasChanges);
   }
 
   /** Whether the caller's commit would have nothing to do, and would succeed. */
   get isSettled(): boolean {
-    const transaction = this.#target();
+    const transaction = this.#caller;
     return !this.#isClosed && !this.#lastCall && transaction.isEmpty && !transaction.failure && !transaction.isClosed;
   }
 
@@ -127,8 +109,7 @@ export class Session {
   /** Waits for the calls in flight, and rejects if one of this caller has failed. */
   async checkCalls(caller: Transaction): Promise<void> {
     await this.awaitCalls();
-    const { failure } = this.#target(caller);
-    if (failure) throw failure.error;
+    if (caller.failure) throw caller.failure.error;
   }
 
   /** Returns whether calls were in flight, once they have ended. */
@@ -137,8 +118,7 @@ export class Session {
   }
 
   /** Set if the caller has updates that still wait for the value. */
-  updatesOf(caller: Transaction): Promise<unknown> | undefined {
-    const { updates } = this.#target(caller);
+  updatesOf({ updates }: Transaction): Promise<unknown> | undefined {
     return updates.size > 0 ? Promise.all(updates) : undefined;
   }
 
@@ -158,9 +138,7 @@ export class Session {
       if (this.#isClosed) this.onLateWrite();
       return undefined;
     }
-    const transaction = this.#target(caller);
-    transaction.noteAuthor(caller);
-    return transaction;
+    return caller;
   }
 
   write(method: Method, path: string, body?: Stored): void {
@@ -171,7 +149,7 @@ export class Session {
     this.checkOpen();
     const get = operation('GET', path);
     // A snapshot takes no writes along, because they would wait for the lock.
-    const reply = await (path.startsWith('/snapshot') ? this.#call(this.#target(), [get]) : this.#flush(get));
+    const reply = await (path.startsWith('/snapshot') ? this.#call(this.#caller, [get]) : this.#flush(get));
     return reply.status === 200 ? bodyOf(reply) : null;
   }
 
@@ -185,7 +163,7 @@ export class Session {
 
   /** The transaction for a read. If the job's own code has only read so far, it begins anew after the commit of a step, and so sees its changes. */
   #readTarget(): Transaction {
-    const transaction = this.#urlTarget();
+    const transaction = this.#caller;
     if (transaction === this.own && transaction.isLocked && transaction.commitsBeforeLock !== this.#commits && !transaction.hasChanges) {
       transaction.isLocked = false;
       transaction.cache = {};
@@ -201,7 +179,7 @@ export class Session {
     if (!transaction.isLocked) transaction.commitsBeforeLock = this.#commits;
     transaction.isLocked = true;
     // A response that the SDK does not see must not commit these without the rest.
-    if (writes.length > 0 && transaction === this.own && this.kind === 'request' && !this.writesHead && !this.#isPending && isV2(this.url)) {
+    if (writes.length > 0 && transaction === this.own && this.kind === 'request' && !this.writesHead && !this.#isPending) {
       this.#isPending = true;
       writes.unshift(operation('PUT', '/pending'));
     }
@@ -224,7 +202,7 @@ export class Session {
   /** The same for a `change` that writes. It belongs to the transaction even if the caller does not await it. */
   update<R>(change: (value: Stored | null) => R): Promise<R> {
     const updated = this.withValue(change);
-    const { cache, updates } = this.#target();
+    const { cache, updates } = this.#caller;
     if (cache.value === undefined) {
       const remove = () => updates.delete(updated);
       updates.add(updated);
@@ -252,7 +230,6 @@ export class Session {
   }
 
   afterCommit(callback: () => unknown): void {
-    if (this.kind === 'request') requireV2(this.url, 'callbacks after a commit');
     this.#writeTarget()?.afterCommit.push(callback);
   }
 
@@ -297,11 +274,10 @@ export class Session {
   }
 
   #commitSent(caller: Transaction, ...operations: string[]): Promise<Reply> {
-    const transaction = this.#urlTarget(caller);
-    if (transaction.isLocked) return this.#end(caller, 'commit', ...operations);
+    if (caller.isLocked) return this.#end(caller, 'commit', ...operations);
     this.checkOpen(caller);
     this.#commits++;
-    return this.#call(transaction, operations, sendStep);
+    return this.#call(caller, operations, sendStep);
   }
 
   /**
@@ -312,7 +288,6 @@ export class Session {
   finishTry(caller: Transaction, path: string, result: Stored, takesOwn: boolean): Promise<Reply> {
     const { own } = this;
     const last = operation('PUT', path, result);
-    if (!this.hasTries) return this.#end(caller, 'result', last);
     this.checkOpen(caller);
     // A conflict would discard them.
     const hasLostLock = caller.isLocked && caller.commitsBeforeLock !== this.#commits;
@@ -330,35 +305,28 @@ export class Session {
     });
   }
 
-  /** Reports the error of a try that has ended, and discards its changes. `hasPolicy` makes the proxy commit. */
-  async failTry(caller: Transaction, path: string, error: Stored, hasPolicy: boolean): Promise<Reply> {
-    const report = operation('PUT', path, error);
-    if (!this.hasTries) {
-      await this.discardTry(caller);
-      if (hasPolicy) return this.#commitSent(this.own, report);
-    }
+  /** Reports the error of a try that has ended, and discards its changes. */
+  async failTry(caller: Transaction, path: string, error: Stored): Promise<Reply> {
     this.checkOpen(this.own);
     caller.end();
-    if (this.hasTries) this.#commits++;
-    return this.#call(this.hasTries ? caller : this.own, [report], sendStep);
+    this.#commits++;
+    return this.#call(caller, [operation('PUT', path, error)], sendStep);
   }
 
-  /** Discards the changes of a try that has ended. In a shared transaction they stay if other code has made changes too. */
+  /** Discards the changes of a try that has ended. */
   async discardTry(caller: Transaction): Promise<void> {
     if (this.#isClosed || this.controller.isAborted) return;
-    if (caller.isShared && this.own.author === caller) await this.end('rollback', this.own);
     const { isLocked } = caller;
     caller.end();
     if (isLocked) await this.#rollback(caller);
   }
 
-  async #end(caller: Transaction, how: 'commit' | 'rollback' | 'wait' | 'result', ...last: string[]): Promise<Reply> {
-    this.checkOpen(caller);
-    const transaction = this.#urlTarget(caller);
-    if (how === 'result') caller.isClosed = true;
+  async #end(transaction: Transaction, how: 'commit' | 'rollback' | 'wait' | 'result', ...last: string[]): Promise<Reply> {
+    this.checkOpen(transaction);
+    if (how === 'result') transaction.isClosed = true;
     if (how !== 'rollback' && transaction.updates.size > 0) {
       await Promise.all(transaction.updates);
-      this.checkOpen(how === 'result' ? this.own : caller);
+      this.checkOpen(how === 'result' ? this.own : transaction);
     }
     const { writes, callbacks } = transaction.end();
     // A wait that begins leaves its commit to the response, which then makes no call for these.
@@ -448,7 +416,7 @@ export class Session {
         if (ready) await ready;
         if (clearsFailure) transaction.failure = undefined;
         if (transaction.failure) throw transaction.failure.error;
-        const reply = await run(this.url, operations, sendLast, this.hasTries ? transaction.step : undefined);
+        const reply = await run(this.url, operations, sendLast, transaction.step);
         // The response of an attempt that has failed meanwhile discards the wait.
         if (reply.status !== 202 || this.#isClosed) return reply;
         this.isSuspended = true;

@@ -64,8 +64,7 @@ export interface Source<T> {
   codec: Codec<T>;
 }
 
-/** A proxy before 0.1.3 sends only the entries. */
-type Page = { entries: (Body & { index: number; id: string })[]; cursor?: string; gap?: boolean; ended?: boolean };
+type Page = { entries: (Body & { index: number; id: string })[]; cursor: string; gap: boolean; ended: boolean };
 
 async function readPage<T>({ session, kind, key, log, codec }: Source<T>, cursor: string, { after, timeout, signal, onGap }: WaitOptions) {
   const target = `/wait?${address(kind, key)}&${query({ log: checkName(log), after, timeout })}`;
@@ -86,7 +85,7 @@ function firstCursor({ session, kind, key }: Source<unknown>): string {
 export async function wait<T>(source: Source<T>, options: WaitOptions): Promise<Entry<T>[]> {
   const { entries, cursor, gap } = await readPage(source, options.after === undefined ? firstCursor(source) : 'after', options);
   // Without an entry the caller has no id beyond the gap, and would ask again at once.
-  return gap && cursor && entries.length === 0 ? (await readPage(source, cursor, options)).entries : entries;
+  return gap && entries.length === 0 ? (await readPage(source, cursor, options)).entries : entries;
 }
 
 /** How long the reader of a tail may continue without a new check. */
@@ -133,7 +132,7 @@ export async function* tail<T>(source: Source<T>, { after, signal, onGap, rechec
       yield entry;
     }
     after = page.entries.at(-1)?.id ?? after;
-    cursor = page.cursor ?? cursor;
+    cursor = page.cursor;
     if (!beforeWait) source = { ...source, session: undefined };
   }
 }

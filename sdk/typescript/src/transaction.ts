@@ -23,10 +23,6 @@ export class Transaction {
   failure: { error: unknown } | undefined;
   /** Whether its try has ended. */
   isClosed = false;
-  /** Whether its try continues in the session's own transaction, because the proxy has only one for a job. */
-  isShared = false;
-  /** Whose changes it has: those of a try that shares it, or its own. With several authors it is the transaction itself. */
-  author: Transaction | undefined;
   #buffer: string[] = [];
   #bufferedCharacters = 0;
   /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
@@ -44,10 +40,6 @@ export class Transaction {
   /** Whether a commit would have nothing to do. */
   get isEmpty(): boolean {
     return !this.isLocked && !this.hasChanges && this.afterCommit.length === 0;
-  }
-
-  noteAuthor(author: Transaction): void {
-    this.author = (this.author ?? author) === author ? author : this;
   }
 
   push(operations: string[]): void {
@@ -81,7 +73,6 @@ export class Transaction {
     const ended = { writes: this.take(), callbacks: this.afterCommit.splice(0) };
     this.ends++;
     this.cache = {};
-    this.author = undefined;
     this.isLocked = this.hasSentWrites = false;
     return ended;
   }
@@ -89,7 +80,6 @@ export class Transaction {
   /** Takes over all that another has, which has not used the URL. */
   absorb(other: Transaction): void {
     if (other.isEmpty) return;
-    this.noteAuthor(other);
     if (other.cache.value !== undefined) this.cache.value = other.cache.value;
     const { writes, callbacks } = other.end();
     this.push(writes);

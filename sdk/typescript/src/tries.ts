@@ -55,7 +55,6 @@ export function whenAborted(signal: AbortSignal, listener: () => void): () => vo
 
 export class Try {
   readonly id: string;
-  /** A proxy before 0.1.4 does not count the tries. */
   readonly number: number;
   readonly transaction: Transaction;
   /** Set if it can be cancelled before its attempt ends. That cancels the steps and waits inside it too. */

@@ -3,7 +3,6 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { bytes } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
-import { callerOf } from '../dist/caller.js';
 import { checks } from './actions.mjs';
 import { startCluster } from './cluster.mjs';
 
@@ -112,17 +111,6 @@ test('a handler of messages rejects clients on any path', async () => {
     const { run } = newEntity(framework);
     await assert.rejects(run('onlyMessages'), { status: 403, message: /only a message/ });
     assert.equal(await run('increment'), 1);
-  }
-});
-
-test('callers are told apart behind a proxy without the mark', () => {
-  for (const [headers, caller] of [
-    [{ via: '1.1 cdn, 2 funk', 'funk-caller': 'message' }, 'client'],
-    [{ 'funk-timer': 't' }, 'timer'],
-    [{ 'funk-job': 'j' }, 'job'],
-    [{ via: '1.1 mesh' }, 'message'],
-  ]) {
-    assert.equal(callerOf((name) => headers[name]), caller);
   }
 });
 

@@ -8,7 +8,7 @@ import { issueToken } from './token.mjs';
 
 const effects = [];
 const orders = new Kind('order').on(message('Refund'), () => void effects.push('message')).onChanges('copy', () => effects.push('changes'));
-const STATE = { 'funk-state': `http://127.0.0.1:0/${'f0000002'.padEnd(32, '0')}`, 'funk-epoch': '1', 'funk-kind': 'order', 'funk-key': '17' };
+const STATE = { 'funk-state': `http://127.0.0.1:0/${'0'.repeat(32)}`, 'funk-epoch': '1', 'funk-kind': 'order', 'funk-key': '17' };
 /** A path, the headers of a proxy except for its token, and a body. */
 const REQUESTS = [
   ['/.funk', { ...STATE, 'funk-caller': 'message' }, { type: 'Refund', version: 1 }],

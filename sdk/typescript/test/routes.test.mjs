@@ -48,6 +48,6 @@ test('a fixed segment is not taken for a key', async () => {
 test('a kind declares its own routes, but not to a client', async () => {
   const handler = attachFetch([new Kind('room', { state: 'inline', routes: ['/rooms/{key}', '/ws key=query:room state=url'] })]);
   assert.deepEqual(await routesIn(askFunction(handler)), ['/rooms/{key} kind=room state=inline', '/ws key=query:room state=url kind=room']);
-  assert.equal((await askFunction(handler, { ...ASK, headers: { ...ASK.headers, via: '1.1 funk' } })).status, 403);
+  assert.equal((await askFunction(handler, { method: 'POST' })).status, 403);
   for (const options of [{ routes: '/rooms/{key}' }, { routes: ['/rooms/:id'] }, { state: 'fast' }, { key: 'id' }]) assert.throws(() => new Kind('room', options), /the option/);
 });

@@ -91,7 +91,7 @@ for (const [name, command] of Object.entries(COMMANDS)) {
       const exited = once(program, 'exit');
       const url = `http://127.0.0.1:${PORT}`;
       await until(() => fetch(url).then((response) => response.blob(), () => {}));
-      const headers = { 'funk-job': 'terminate', 'funk-kind': 'cart', 'funk-key': 'a', 'funk-epoch': '1', 'funk-state': `${url}/${'f0000002'.padEnd(32, '0')}` };
+      const headers = { 'funk-caller': 'job', 'funk-job': 'terminate', 'funk-kind': 'cart', 'funk-key': 'a', 'funk-epoch': '1', 'funk-state': `${url}/${'0'.repeat(32)}` };
       assert.equal((await fetch(`${url}/.funk`, { method: 'POST', headers })).status, 403);
       assert.equal((await fetch(`${url}/.funk`, { method: 'POST', headers: { ...headers, 'funk-token': token } })).status, 501);
       await exited;

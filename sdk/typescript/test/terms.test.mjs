@@ -1,13 +1,10 @@
-// Terms have the bytes that the manual specifies, and a proxy without indexes and steps gets no request for them.
+// Terms have the bytes that the manual specifies.
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
-import { createServer } from 'node:http';
 import { test } from 'node:test';
 import fc from 'fast-check';
-import { attach, Kind } from 'funk-cluster';
+import { Kind } from 'funk-cluster';
 import { encodeTerm, escapeTerm, unescapeBytes } from '../dist/terms.js';
 import { SEED } from './seed.mjs';
-import { issueToken } from './token.mjs';
 
 const RUNS = { seed: SEED, numRuns: 1000 };
 const compare = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
@@ -65,33 +62,4 @@ test('a query for a missing term, and a wrong declaration, fail at once', async 
   assert.throws(() => kind.index('a', () => []), /two indexes/);
   assert.throws(() => kind.index('b', () => [], { version: 0 }), /integer from 1/);
   assert.throws(() => kind.index('x'.repeat(65), () => []), /64 bytes/);
-});
-
-test('an older proxy is named as the cause', async (t) => {
-  t.mock.method(console, 'error', () => {});
-  const kind = new Kind('proxy').timer('timer', () => {});
-  const index = kind.index('index', () => []);
-  const uses = {
-    set: (job) => job.set(1),
-    addTerm: (job) => job.addTerm('other', 1),
-    find: () => index.find(),
-    attempt: (job) => job.attempt,
-    repeat: (job) => job.setRepeatingTimer('timer', { every: 1 }),
-    policy: (job) => job.startJob('use', { attempts: 1 }),
-    signal: (job) => job.signalJob('use', 'signal', 1),
-    step: (job) => job.step('step', () => {}).catch(() => {}),
-    wait: (job) => job.waitFor('signal'),
-  };
-  // It stands for the state URL too.
-  const server = attach(createServer((request, response) => response.writeHead(400).end()), [kind.job('use', (job, name) => uses[name](job))]);
-  await once(server.listen(0, '127.0.0.1'), 'listening');
-  t.after(() => server.close().closeAllConnections());
-  const url = `http://127.0.0.1:${server.address().port}`;
-  const token = issueToken(t);
-  for (const [at, name] of Object.keys(uses).entries()) {
-    // Such a proxy does not set funk-failure, so it cannot be trusted.
-    const headers = { 'funk-token': token, 'funk-state': `${url}/${String(at).padStart(32, '0')}`, 'funk-key': 'key', 'funk-epoch': '1', 'funk-job': `use:${name}`, 'funk-failure': 'forged' };
-    const response = await fetch(`${url}/job`, { method: 'POST', headers });
-    assert.match(`${name}: ${response.status} ${await response.text()}`, /500 .* need a newer proxy; upgrade it/);
-  }
 });

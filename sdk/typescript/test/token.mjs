@@ -6,7 +6,7 @@ import { join } from 'node:path';
 
 /** Sets FUNK_STATE_URL_FILE until the end of the test, and returns the `funk-token` that belongs to it. */
 export function issueToken(t) {
-  const [folder, secret] = [mkdtempSync(join(tmpdir(), 'funk-token-')), `http://127.0.0.1:0/f0000002${randomBytes(12).toString('hex')}`];
+  const [folder, secret] = [mkdtempSync(join(tmpdir(), 'funk-token-')), `http://127.0.0.1:0/${randomBytes(16).toString('hex')}`];
   writeFileSync((process.env.FUNK_STATE_URL_FILE = join(folder, 'state-url')), secret);
   t.after(() => {
     delete process.env.FUNK_STATE_URL_FILE;
