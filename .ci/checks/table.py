@@ -438,9 +438,10 @@ FULL = [
     ),
     full(
         "console",
-        "the console in Chromium, against a cluster with TLS: failed jobs are resumed; its guards, markup in every field, and an outage",
-        '.ci/tool console "$funk"',
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, "testing/suites/console"), tools=("chromium", "node"),
+        "the console in Chromium, on both stores: changes reach exactly the jobs that were shown; commands in four shells; its views, its guards, and an outage",
+        '.ci/tool console "$funk" test postgresql',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, "testing/suites/console"),
+        tools=("chromium", "node", "postgresql", "dash", "zsh", "fish"),
     ),
     full(
         "console-speed",
