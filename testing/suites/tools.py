@@ -41,6 +41,8 @@ CONDA = {
     "actionlint": ("actionlint", "https://github.com/rhysd/actionlint"),
     "cargo-deny": ("cargo-deny", "https://github.com/EmbarkStudios/cargo-deny"),
     "mdbook": ("mdbook=0.5.2", "https://github.com/rust-lang/mdBook"),
+    "python3.11": ("python=3.11", "https://www.python.org"),
+    "python3.15": ("python=3.15", "https://www.python.org"),
     "minio": ("minio-server", "https://github.com/minio/minio"),
 }
 
@@ -122,14 +124,14 @@ def _installation(pinned: Path, folder: Path) -> Iterator[bool]:
         shutil.copyfile(pinned, record)
 
 
-def python_packages(source: Path, folder: Path) -> Path:
+def python_packages(source: Path, folder: Path, python: str = "python3") -> Path:
     """Makes the folder a virtual environment with the packages of `source/requirements.txt`. Returns the folder of its programs."""
     requirements = source / "requirements.txt"
     with _installation(requirements, folder) as is_needed:
         if is_needed:
-            if not succeeds("python3", "-c", "import ensurepip"):
+            if not succeeds(python, "-c", "import ensurepip"):
                 install_package("python3-venv")
-            run("python3", "-m", "venv", "--clear", folder)
+            run(python, "-m", "venv", "--clear", folder)
             # Compiling only the modules that are imported saves half of the installation's time.
             run(folder / "bin/pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "--requirement", requirements)
     return folder / "bin"
