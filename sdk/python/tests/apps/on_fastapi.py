@@ -48,6 +48,11 @@ async def reserve(cart: Annotated[AsyncEntity, kinds.carts.keyed_by("id")], name
     await cart.call(kinds.stock, cart.key, kinds.Reserve(name))
 
 
+@shop.post("/pay")
+async def pay(wallet: str) -> int:
+    return await payments.wallets.call(wallet, payments.Pay(100))
+
+
 @shop.post("/wallets/{id}")
 def deposit(wallet: Annotated[Entity[int], payments.wallets.keyed_by("id", state="inline")], id: int) -> list[int]:
     return payments.deposit(wallet)
@@ -159,11 +164,6 @@ async def token(funk_token: Annotated[str, Header()]) -> str:
 @api.post("/keyless")
 async def keyless(key: str) -> None:
     await kinds.stock.call(key, kinds.Ping())
-
-
-@api.post("/pay")
-async def pay(wallet: str) -> int:
-    return await payments.wallets.call(wallet, payments.Pay(100))
 
 
 @api.post("/inbox")
