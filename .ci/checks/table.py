@@ -376,6 +376,12 @@ FULL = [
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=PYTHON_SDK, tools=("python3.11", "python3.15"),
     ),
     full(
+        "node-versions",
+        "the TypeScript SDK's values, calls and frameworks on the oldest and the newest supported Node",
+        '.ci/tool sdks.typescript "$funk" versions',
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=TYPESCRIPT_SDK, tools=("node",),
+    ),
+    full(
         "examples",
         "the examples of both SDKs under `funk dev --chaos`; LangGraph through a kill of all nodes; Next.js, Bun and Hono",
         """.ci/tool sdks.python "$funk" examples

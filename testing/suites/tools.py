@@ -41,6 +41,8 @@ CONDA = {
     "actionlint": ("actionlint", "https://github.com/rhysd/actionlint"),
     "cargo-deny": ("cargo-deny", "https://github.com/EmbarkStudios/cargo-deny"),
     "mdbook": ("mdbook=0.5.2", "https://github.com/rust-lang/mdBook"),
+    "node20.5": ("nodejs=20.5", "https://nodejs.org"),
+    "node26": ("nodejs=26", "https://nodejs.org"),
     "python3.11": ("python=3.11", "https://www.python.org"),
     "python3.15": ("python=3.15", "https://www.python.org"),
     "minio": ("minio-server", "https://github.com/minio/minio"),
@@ -86,12 +88,21 @@ def _provide_from_debian(program: str) -> None:
     expect(shutil.which(program), f"{program} is missing: install the package {DEBIAN[program]}")
 
 
-def _provide_from_conda(program: str) -> None:
-    package, page = CONDA[program]
-    _extend_path(TARGET / program / "bin")
+def conda_environment(name: str) -> Path:
+    """Installs a package of conda-forge without changing the PATH. Returns its prefix."""
+    package, page = CONDA[name]
     with locked("conda"):
-        if not shutil.which(program) and shutil.which("micromamba"):
-            run("micromamba", "create", "--yes", "--quiet", "--prefix", TARGET / program, "--channel", "conda-forge", package)
+        if not (TARGET / name / "bin").is_dir():
+            expect(shutil.which("micromamba"), f"{name} is missing: install it from {page} into {TARGET / name}, or install micromamba")
+            run("micromamba", "create", "--yes", "--quiet", "--prefix", TARGET / name, "--channel", "conda-forge", package)
+    return TARGET / name
+
+
+def _provide_from_conda(program: str) -> None:
+    _, page = CONDA[program]
+    _extend_path(TARGET / program / "bin")
+    if not shutil.which(program):
+        conda_environment(program)
     expect(shutil.which(program), f"{program} is missing: install it from {page}")
 
 

@@ -2,6 +2,8 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
 import type { Server } from 'node:net';
 import { buffer } from 'node:stream/consumers';
+import { withCause } from './causes.js';
+import { watchHono } from './framework-errors.js';
 import { Registry, type AnyKind, type Responder } from './posted.js';
 import { endpointsOfServer, endpointsOfTable } from './routes.js';
 
@@ -61,12 +63,13 @@ export function attachFetch<Rest extends unknown[] = unknown[], Result = never>(
   app: FetchApp<Rest, Result> | ((request: Request, ...rest: Rest) => Result) = {},
 ): (request: Request, ...rest: Rest) => Promise<Response | Awaited<NoInfer<Result>>> {
   const inner = typeof app === 'function' ? { fetch: app } : app;
+  watchHono(inner);
   const registry = new Registry(kinds, () => endpointsOfTable(inner.routes));
   return async (request, ...rest): Promise<Response | Awaited<Result>> => {
     const isReserved = request.url.endsWith(PATH) && new URL(request.url).pathname === PATH;
     if (!registry.accepts(request.headers, isReserved)) {
       if (isReserved) return new Response(RESERVED, { status: 403 });
-      return inner.fetch ? await inner.fetch(request, ...rest) : new Response(null, { status: 404 });
+      return inner.fetch ? await withCause(request, () => inner.fetch?.(request, ...rest) as Result) : new Response(null, { status: 404 });
     }
     // Bun passes its server, which would close the connection of a job after 10 s.
     const server = rest[0] as { timeout?: unknown } | undefined;

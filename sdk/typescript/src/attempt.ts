@@ -406,6 +406,7 @@ export class Attempt {
         : current.run(plan.action));
       const updates = session.updatesOf(current.transaction);
       if (updates) await updates;
+      session.checkCopies(current.transaction);
       return result;
     } finally {
       this.#actions--;

@@ -2,6 +2,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { currentCause } from './causes.js';
 import { json } from './codecs.js';
 import { FunkError, PlatformError } from './error.js';
 import { JobFailed } from './failures.js';
@@ -63,8 +64,11 @@ export async function call<Reply>(session: Session | undefined, kind: string, ke
   const body = encodeMessage(message);
   const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) };
   const post = (url: string, added?: Record<string, string>) => request('POST', url + target, { body, headers: { ...headers, ...added } });
+  const cause = idempotencyKey || session?.kind === 'request' ? undefined : currentCause();
   const derived = !idempotencyKey && session?.kind === 'request' ? await callWithDerivedKey(session, post) : undefined;
-  return decodeReply(message, (derived ?? (await retry(session, post))).text);
+  // Only the proxy that has sent the cause knows it. After a restart it responds with 410, which is final.
+  const caused = cause === undefined ? undefined : { 'funk-derive': 'true', 'funk-cause': cause };
+  return decodeReply(message, (derived ?? (await retry(session, (url) => post(url, caused)))).text);
 }
 
 /**

@@ -1,5 +1,7 @@
 // The handlers of changes: what the program declares to the proxy, and the pages that it posts.
-import { json, type Codec } from './codecs.js';
+import { json, text as utf8, type Codec } from './codecs.js';
+import { decodeFields } from './fields.js';
+import { markNumbers, unmarkNumbers } from './numbers.js';
 
 /** What all changes have. */
 export interface Committed {
@@ -65,10 +67,10 @@ export function readersOf(kinds: Kinds): (Reader & { name: string; kinds: string
 }
 
 function changeOf({ time_ms, key_hex, item_hex, text, base64, state, ...rest }: Line, kinds: Kinds): Change<unknown> {
-  const stored = base64 === undefined ? (text ?? (JSON.stringify(state) as string | undefined)) : Buffer.from(base64, 'base64');
-  function read(codec: Codec<unknown> = json): unknown {
+  const stored = base64 === undefined ? (text ?? (state === undefined ? undefined : unmarkNumbers(JSON.stringify(state)))) : Buffer.from(base64, 'base64');
+  function read(decode: (stored: string | Uint8Array) => unknown): unknown {
     try {
-      return stored === undefined ? undefined : codec.decode(stored);
+      return stored === undefined ? undefined : decode(stored);
     } catch (cause) {
       throw new TypeError(`a change of ${rest.kind} ${JSON.stringify(rest.key ?? key_hex)} cannot be read`, { cause });
     }
@@ -76,8 +78,8 @@ function changeOf({ time_ms, key_hex, item_hex, text, base64, state, ...rest }: 
   const decoded = (hex: string) => Buffer.from(hex, 'hex').toString();
   const change = { ...rest, time: new Date(time_ms), ...(key_hex && { key: decoded(key_hex) }), ...(item_hex && { item: decoded(item_hex) }) };
   // Decoded on demand, so that a handler can catch the error for one value and continue.
-  if (rest.type === 'value') Object.defineProperty(change, 'value', { enumerable: true, get: () => read(kinds.get(rest.kind)?.codec) });
-  else Object.defineProperty(change, 'read', { value: read });
+  if (rest.type === 'value') Object.defineProperty(change, 'value', { enumerable: true, get: () => read((kinds.get(rest.kind)?.codec ?? json).decode) });
+  else Object.defineProperty(change, 'read', { value: (codec: Codec<unknown> = json) => read((content) => decodeFields(codec, content)) });
   return change as Change<unknown>;
 }
 
@@ -86,7 +88,7 @@ const busy = new Set<string>();
 
 /** Runs the handler that a posted page names. */
 export async function handlePage(kinds: Kinds, body: Uint8Array): Promise<void> {
-  const posted = json.decode<{ reader: string; reset: boolean; gap: ChangePage<unknown>['gap'] | null; epoch: string; changes: Line[] }>(body);
+  const posted = json.decode<{ reader: string; reset: boolean; gap: ChangePage<unknown>['gap'] | null; epoch: string; changes: Line[] }>(markNumbers(utf8.decode(body)));
   const reader = readersOf(kinds).find(({ name }) => name === posted.reader);
   if (!reader) throw new TypeError(`the program has no handler of changes called ${posted.reader}`);
   if (busy.has(reader.name)) throw new Error(`the handler of changes ${reader.name} is still busy with an earlier page`);

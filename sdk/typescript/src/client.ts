@@ -1,6 +1,7 @@
 // Uses only web APIs, so that it can be bundled for a browser.
 import { json, type Codec } from './codecs.js';
 import { FunkError } from './error.js';
+import { parseGuarded } from './numbers.js';
 
 export { bytes, json, text, type Codec } from './codecs.js';
 export { FunkError };
@@ -233,6 +234,6 @@ export class Client {
     const response = await this.fetch(path, { method, ...content });
     const text = await response.text();
     if (!response.ok) throw new FunkError(response.status, text);
-    return text ? json.decode(text) : (undefined as T);
+    return (text ? parseGuarded(text) : undefined) as T;
   }
 }

@@ -1,3 +1,4 @@
+import { markNumbers, wouldRound } from './numbers.js';
 import { encodeOrBlame } from './paths.js';
 
 /** How values are stored. A string stands for its UTF-8 bytes. Types are not checked at run time, unless the codec checks them. */
@@ -50,6 +51,11 @@ export const json = {
     if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value, or call delete()`);
     return encoded;
   },
-  /** Parses JSON, without checking that it is a `T`. */
-  decode: <T>(stored: string | Uint8Array): T => JSON.parse(text.decode(stored)) as T,
+  /** Parses JSON, without checking that it is a `T`. Throws a `RangeError` for a number that JavaScript would round. */
+  decode<T>(stored: string | Uint8Array): T {
+    const source = text.decode(stored);
+    const value = JSON.parse(source) as T;
+    if (markNumbers(source) !== source) throw wouldRound('the JSON');
+    return value;
+  },
 };

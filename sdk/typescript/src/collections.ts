@@ -1,6 +1,8 @@
 import { json, type Codec } from './codecs.js';
 import { reading } from './failures.js';
-import { bodyOf, escape, query, type Body } from './protocol.js';
+import { decodeFields, keepUnknownFields } from './fields.js';
+import { bodyOf, escape, query, type Body, type Stored } from './protocol.js';
+import { checked } from './readback.js';
 import type { Session } from './session.js';
 import { tail, wait, type Source, type TailOptions, type WaitOptions } from './tail.js';
 
@@ -41,7 +43,19 @@ class Collection<T, Page> {
     protected readonly session: Session,
     protected readonly path: string,
     protected readonly codec: Codec<T>,
+    /** Whether a write must read back the same. */
+    private readonly isChecked = false,
   ) {}
+
+  /** @internal */
+  protected encode(value: T): Stored {
+    return (this.isChecked ? checked(this.codec) : this.codec).encode(value);
+  }
+
+  /** @internal */
+  protected decode(stored: Stored): T {
+    return reading(() => decodeFields(this.codec, stored));
+  }
 
   protected async page(parameters: Parameters<typeof query>[0]): Promise<Page> {
     return json.decode((await this.session.read(`${this.path}?${query(parameters)}`)) ?? '');
@@ -50,10 +64,20 @@ class Collection<T, Page> {
 
 /** The reads of an ordered map. */
 export class MapReader<T> extends Collection<T, Rows> {
+  /** @internal */
+  protected pathOf(item: string): string {
+    return `${this.path}/${escape(item)}`;
+  }
+
+  #row(item: string, stored: Stored): T {
+    const value = this.decode(stored);
+    return this instanceof DurableMap ? this.session.handOut(this.pathOf(item), stored, value, this.codec) : value;
+  }
+
   /** The value of an item, or `undefined`. */
   async get(item: string): Promise<T | undefined> {
-    const stored = await this.session.read(`${this.path}/${escape(item)}`);
-    return stored === null ? undefined : reading(() => this.codec.decode(stored));
+    const stored = await this.session.read(this.pathOf(item));
+    return stored === null ? undefined : this.#row(item, stored);
   }
 
   /** The number of rows. */
@@ -68,7 +92,7 @@ export class MapReader<T> extends Collection<T, Rows> {
       for (const row of rows) {
         const item = decodeURIComponent(row.item);
         Object.assign(bounds, bounds.reverse ? { before: item } : { from: undefined, after: item });
-        yield [item, reading(() => this.codec.decode(bodyOf(row)))];
+        yield [item, this.#row(item, bodyOf(row))];
       }
       // The rows of a snapshot may be newer than its length.
       if (rows.length === 0 || (rows.length === length && this instanceof DurableMap)) return;
@@ -77,21 +101,28 @@ export class MapReader<T> extends Collection<T, Rows> {
   }
 }
 
-/** An ordered map of an entity. */
+/** An ordered map of an entity. Its reads return copies. If you change one, pass it to `put`, or the commit fails. */
 export class DurableMap<T> extends MapReader<T> {
   /** Adds or replaces a row. */
   put(item: string, value: T): void {
-    this.session.write('PUT', `${this.path}/${escape(item)}`, this.codec.encode(value));
+    const { copies } = this.session;
+    const [path, encoded] = [this.pathOf(item), this.encode(value)];
+    const previous = copies.storedAt(path);
+    const stored = previous === undefined ? encoded : keepUnknownFields(this.codec, previous, value, encoded);
+    this.session.write('PUT', path, stored);
+    copies.noteWrite(path, stored, value);
   }
 
   /** Deletes a row, if it exists. */
   delete(item: string): void {
-    this.session.write('DELETE', `${this.path}/${escape(item)}`);
+    this.session.write('DELETE', this.pathOf(item));
+    this.session.copies.noteDeletion(this.pathOf(item));
   }
 
   /** Deletes all rows. */
   clear(): void {
     this.session.write('DELETE', this.path);
+    this.session.copies.noteDeletions(`${this.path}/`);
   }
 }
 
@@ -100,8 +131,8 @@ export class LogReader<T> extends Collection<T, Entries> {
   readonly #source: Source<T>;
 
   /** @internal */
-  constructor(path: string, source: Source<T> & { session: Session }) {
-    super(source.session, path, source.codec);
+  constructor(path: string, source: Source<T> & { session: Session }, isChecked = false) {
+    super(source.session, path, source.codec, isChecked);
     this.#source = source;
   }
 
@@ -158,7 +189,7 @@ export class LogReader<T> extends Collection<T, Entries> {
   }
 
   #decode({ entries }: Entries): Entry<T>[] {
-    return entries.map((entry) => ({ index: entry.index, id: entry.id, value: reading(() => this.codec.decode(bodyOf(entry))) }));
+    return entries.map((entry) => ({ index: entry.index, id: entry.id, value: this.decode(bodyOf(entry)) }));
   }
 }
 
@@ -166,7 +197,7 @@ export class LogReader<T> extends Collection<T, Entries> {
 export class DurableLog<T> extends LogReader<T> {
   /** Adds an entry at the end. */
   append(value: T): void {
-    this.session.write('POST', this.path, this.codec.encode(value));
+    this.session.write('POST', this.path, this.encode(value));
   }
 
   /** Deletes the entries before an index. */

@@ -5,10 +5,9 @@ import type { Reader } from './changes.js';
 import { json, type Codec } from './codecs.js';
 import { keyText, requireCanonical, type Key } from './keys.js';
 import { checkName, operation, type Stored } from './protocol.js';
-import { checked } from './readback.js';
 import { routeTo } from './routes.js';
 import { escapeTerm, type Term } from './terms.js';
-import { Versions, type Versioning } from './versions.js';
+import { Versions, type ValueCodec, type Versioning } from './versions.js';
 
 export const DEFAULT_KIND = 'proxy';
 const MAX_INDEXES = 16;
@@ -55,7 +54,7 @@ export class Definition<T> {
   static isUsed = false;
   readonly state: string | undefined;
   readonly routes: string[];
-  readonly codec: Codec<T>;
+  readonly codec: ValueCodec<T>;
   /** Next.js loads the route that attaches a kind only when the proxy first posts to it. */
   isAttached = process.env.NEXT_RUNTIME !== undefined;
   readonly hasStrictJobs: boolean;
@@ -73,7 +72,7 @@ export class Definition<T> {
     options: KindOptions<T>,
   ) {
     if (typeof name !== 'string' || !/^[\w-]{1,64}$/.test(name)) throw new TypeError(`${JSON.stringify(name)} cannot be a kind: use 1 to 64 letters, digits, - and _`);
-    this.codec = new Versions(`the value of the kind ${name}`, options).around(checked(options.codec ?? json));
+    this.codec = new Versions(`the value of the kind ${name}`, options).around(options.codec ?? json);
     const { key, state, routes = [] } = options;
     if (key !== undefined && typeof key !== 'function') throw new TypeError(`the option key of the kind ${name} must be a function, such as Number`);
     if (![undefined, 'url', 'inline', 'pipelined'].includes(state)) throw new TypeError(`the option state of the kind ${name} must be url, inline or pipelined`);
@@ -162,4 +161,4 @@ export class Definition<T> {
 }
 
 /** The codec of a value without a `Kind`. */
-export const untyped = new Versions<unknown>('the value').around(json);
+export const untyped = new Versions<unknown>('the value').around(json, true);

@@ -12,6 +12,7 @@ import { address, bodyOf, checkName, checkNewName, query, type Body, type Stored
 import { checked } from './readback.js';
 import type { Session } from './session.js';
 import { escapeTerm, unescapeBytes, type Term } from './terms.js';
+import type { ValueCodec } from './versions.js';
 
 /** After a number of seconds, or at a time. */
 export type When = { after: number } | { at: Date };
@@ -102,7 +103,7 @@ export class Entity<T = unknown> {
   readonly #attempt: string | undefined;
   /** Set in the handlers of a `Kind`. */
   readonly #definition: Definition<T> | undefined;
-  readonly #codec: Codec<T>;
+  readonly #codec: ValueCodec<T>;
 
   /** @internal */
   constructor(session: Session, origin: Origin, definition?: Definition<T>) {
@@ -119,7 +120,7 @@ export class Entity<T = unknown> {
     this.#caller = origin.caller;
     this.#attempt = origin.attempt;
     this.#definition = definition;
-    this.#codec = definition?.codec ?? (untyped as Codec<T>);
+    this.#codec = definition?.codec ?? (untyped as ValueCodec<T>);
     // In the session, so that it also covers a value that middleware without the kind sets.
     if (definition?.indexes.size) {
       session.deriveTerms = (stored, previous) => {
@@ -144,22 +145,34 @@ export class Entity<T = unknown> {
     if (this.#caller !== expected) throw new WrongCaller(expected);
   }
 
-  /** A copy of the value, or `undefined` if there is none. To store a change of it, call `set`. */
+  /** A copy of the value, or `undefined` if there is none. If you change it, pass it to `set`, or the commit fails. */
   get(): Promise<T | undefined> {
-    return this.#session.withValue((stored) => this.#decode(stored));
+    return this.#session.withValue((stored) => (stored === null ? undefined : this.#session.handOut('', stored, this.#decode(stored) as T, this.#codec.plain)));
   }
 
   /** Replaces the value. Throws a `TypeError` if its codec cannot store it. */
   set(value: T): void {
-    this.#session.setValue(this.#codec.encode(value));
+    const [session, codec] = [this.#session, this.#codec];
+    const previous = session.copies.storedAt('');
+    if (!codec.needsPrevious) return void this.#store(value, codec.encode(value, previous));
+    const encoded = codec.encode(value, previous);
+    session.copies.noteWrite('', encoded, value);
+    // From its bytes, because the program may change the value before the stored one has been read.
+    const replacing = session.replaceValue((stored) => codec.encode(codec.decode(encoded), stored));
+    if (replacing) void logIfIgnored(replacing);
+  }
+
+  #store(value: T, stored: Stored): Stored {
+    this.#session.setValue(stored);
+    this.#session.copies.noteWrite('', stored, value);
+    return stored;
   }
 
   /** Stores and returns the result of `change`, which must be synchronous. */
   update(change: (value: T | undefined) => T): Promise<T> {
     const updated = this.#session.update((stored) => {
       const value = change(this.#decode(stored));
-      this.set(value);
-      return value;
+      return this.#session.handOut('', this.#store(value, this.#codec.encode(value, stored)), value, this.#codec.plain);
     });
     return logIfIgnored(updated);
   }
@@ -171,12 +184,12 @@ export class Entity<T = unknown> {
 
   /** The ordered map of this name, which is empty until it gets a row. */
   map<V>(name: string, codec: Codec<V> = json): DurableMap<V> {
-    return new DurableMap(this.#session, `/maps/${checkName(name)}`, this.#definition ? checked(codec) : codec);
+    return new DurableMap(this.#session, `/maps/${checkName(name)}`, codec, this.#definition !== undefined);
   }
 
   /** The log of this name, which is empty until it gets an entry. */
   log<V>(name: string, codec: Codec<V> = json): DurableLog<V> {
-    return new DurableLog(`/logs/${checkName(name)}`, this.#source(name, this.#definition ? checked(codec) : codec));
+    return new DurableLog(`/logs/${checkName(name)}`, this.#source(name, codec), this.#definition !== undefined);
   }
 
   /** Adds a term to an index that has no function. It stays until it is removed, or the entity is deleted. */

@@ -6,6 +6,7 @@ import { cancelWith, cancelWithSignal } from './cancellation.js';
 import { DEFAULT_KIND, Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { contentTypeOf, FunkError, isForClient, PlatformError } from './error.js';
+import { hasFailed, hasFastifyFailed, watchExpress } from './framework-errors.js';
 import { Head, serverHead } from './head.js';
 import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
 import { checkTokenByFile, ForeignRequest, requireOwnProxy, type Peer } from './own-proxy.js';
@@ -144,12 +145,14 @@ function fail(response: ServerResponse, error: unknown): void {
 
 const isClientMistake = (error: unknown) => error instanceof ForeignRequest || error instanceof WrongCaller || error instanceof NoncanonicalKey;
 
-/** Opens the entity and runs its handler. Responds to a wrong sender, caller or spelling, and throws all other errors. */
-export async function serveNode<T, R>(request: IncomingMessage, response: ServerResponse, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R) {
+/** Opens the entity and runs its handler. Responds to a wrong sender, caller or spelling, and throws all other errors. `reply` is Fastify's. */
+export async function serveNode<T, R>(request: IncomingMessage, response: ServerResponse, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R, reply?: object) {
   try {
     const admitting = admit(request);
     if (admitting) await admitting;
     const { session, entity } = open<T>(request, response, expected);
+    if (!reply) watchExpress(request);
+    session.hasFailed = () => (reply ? hasFastifyFailed(reply) : hasFailed(request));
     return await runHandler(session, () => handler(entity));
   } catch (error) {
     if (!isClientMistake(error) || response.headersSent) throw error || new Error('the handler has thrown no error object');
@@ -162,10 +165,10 @@ export function makeNodeHandler<T, Request extends IncomingMessage, Response ext
   expect?: (request: Request) => Expected<T>,
 ): (request: Request, response: Response, next?: Next) => Promise<void> {
   return async (request, response, next = (error) => fail(response, error)) => {
-    const serve = (rawRequest: IncomingMessage, rawResponse: ServerResponse) =>
-      serveNode(rawRequest, rawResponse, expect?.(request), (entity) => handler(entity, request, response, next));
+    const serve = (rawRequest: IncomingMessage, rawResponse: ServerResponse, reply?: object) =>
+      serveNode(rawRequest, rawResponse, expect?.(request), (entity) => handler(entity, request, response, next), reply);
     // Fastify has wrappers, sends what a handler returns, and catches what it throws.
-    if ('raw' in response && 'raw' in request) return serve(request.raw as IncomingMessage, response.raw as ServerResponse) as Promise<void>;
+    if ('raw' in response && 'raw' in request) return serve(request.raw as IncomingMessage, response.raw as ServerResponse, response) as Promise<void>;
     try {
       await serve(request, response);
     } catch (error) {
@@ -186,11 +189,13 @@ export function nodeHandler<T, Request extends IncomingMessage = IncomingMessage
   return makeNodeHandler(handler);
 }
 
-export async function serveFetch<T, R extends Response>(request: Request, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R | Promise<R>): Promise<R> {
+/** `context` is Hono's. */
+export async function serveFetch<T, R extends Response>(request: Request, expected: Expected<T> | undefined, handler: (entity: Entity<T>) => R | Promise<R>, context?: { error?: unknown }): Promise<R> {
   try {
     const admitting = admit(request);
     if (admitting) await admitting;
     const { session, entity, isFirst } = open<T>(request, undefined, expected);
+    if (isFirst || context) session.hasFailed = () => hasFailed(request) || context?.error !== undefined;
     return await runHandler(session, async () => {
       const response = await session.untilResponse(() => handler(entity));
       if (!response?.headers) throw new TypeError('the handler of withEntity() must return a Response, whose status decides about the changes');

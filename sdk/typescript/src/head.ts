@@ -1,6 +1,7 @@
 // Adds a session's changes to the head of its response, beneath all middleware, so that none can drop them.
 import { subscribe } from 'node:diagnostics_channel';
 import type { IncomingMessage, ServerResponse } from 'node:http';
+import { enterCause } from './causes.js';
 import type { Session } from './session.js';
 
 const OUTPUT = ['writeHead', 'flushHeaders', 'write', 'end'] as const;
@@ -114,6 +115,7 @@ const heads = new Map<string, Head>();
 // Node publishes each request here before any listener of its server gets it.
 subscribe('http.server.request.start', (published) => {
   const { request, response } = published as { request: IncomingMessage; response: ServerResponse };
+  enterCause(request, response);
   const url = request.headers['funk-state'];
   // If the program forwards a request to itself, it is the first response that reaches the proxy.
   if (typeof url !== 'string' || heads.has(url)) return;

@@ -25,6 +25,8 @@ export type KeyIn<Request> = string | ((request: Request) => Key | undefined);
 
 /** What the SDK uses of Hono's `Context`. */
 export interface HonoLike {
+  /** What a handler or middleware has thrown. */
+  error?: unknown;
   /** Its request. */
   req: { raw: Request; param(name: string): string | undefined; valid(target: never): unknown };
 }
@@ -82,7 +84,7 @@ export class Kind<T = unknown> {
     handler: (entity: Entity<T>, request: Request, reply: Reply) => unknown,
   ): (request: Request, reply: Reply) => Promise<unknown> {
     const serve = async (request: Request, reply: Reply) =>
-      serveNode(request.raw, reply.raw, { definition: this.definition, key: keyOf(request, key) }, (entity) => handler(entity, request, reply));
+      serveNode(request.raw, reply.raw, { definition: this.definition, key: keyOf(request, key) }, (entity) => handler(entity, request, reply), reply);
     return markKeyed(serve, this.definition, key);
   }
 
@@ -91,7 +93,7 @@ export class Kind<T = unknown> {
     const serve = async (context: Context) => {
       const { req } = context;
       const found = typeof key === 'function' ? key(context) : (keyOf({ params: req.valid('param' as never) }, key) ?? req.param(key));
-      return serveFetch(req.raw, { definition: this.definition, key: found }, (entity) => handler(entity, context));
+      return serveFetch(req.raw, { definition: this.definition, key: found }, (entity) => handler(entity, context), context);
     };
     return markKeyed(serve, this.definition, key);
   }
@@ -231,8 +233,8 @@ export class Kind<T = unknown> {
   /**
    * Runs the handler of a message on the owner of `key`, and returns its reply once its changes are durable. It works on any node.
    *
-   * It takes effect once, also when the message, timer, step, or request with an `Idempotency-Key` that makes it runs again, if that
-   * is within `--keep-idempotency-keys` and with the same data. Anywhere else, pass `idempotencyKey`.
+   * It takes effect once, also when the message, timer, step, or request with an `Idempotency-Key` that makes it runs again. If its
+   * data differs then, it fails with 422. Anywhere else, pass `idempotencyKey`.
    *
    * It rejects with a `FunkError` that has the status of the handler's error, or 508 if it would wait for its own caller.
    */

@@ -1,5 +1,6 @@
 // Typed messages, for `send` and `call`.
 import { json, type Codec } from './codecs.js';
+import { decodeFields, decodeOlder } from './fields.js';
 import { bodyOf, type Body, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import { unescapeBytes } from './terms.js';
@@ -60,18 +61,23 @@ export interface Rejection {
 /** Data as JSON, or as the output of another codec. */
 type Payload = { data: unknown; encoding?: string };
 
-function pack<T>(data: T, codec: Codec<T> = json): Payload {
+function pack<T>(data: T, codec: Codec<T> = json, isChecked = true): Payload {
   if (codec === json) return { data };
-  const stored = checked(codec).encode(data);
+  const stored = (isChecked ? checked(codec) : codec).encode(data);
   return typeof stored === 'string' ? { data: stored, encoding: 'text' } : { data: Buffer.from(stored).toString('base64'), encoding: 'base64' };
 }
 
-function unpack<T>({ data, encoding }: Payload, codec: Codec<T> = json): T {
+function unpack<T>({ data, encoding }: Payload, codec: Codec<T> = json, isOlder = false): T {
   if (encoding === undefined) return data as T;
   if (codec === json || typeof data !== 'string' || !['text', 'base64'].includes(encoding)) {
     throw new TypeError('the message or reply was written with another codec; declare its type in the same way on both sides');
   }
-  return codec.decode(encoding === 'text' ? data : new Uint8Array(Buffer.from(data, 'base64')));
+  const content = encoding === 'text' ? data : new Uint8Array(Buffer.from(data, 'base64'));
+  return isOlder ? (decodeOlder(codec, content) as T) : decodeFields(codec, content, true);
+}
+
+function read<T>(versions: Versions<T>, message: Payload & { version: number }, codec: Codec<T> | undefined): T {
+  return versions.read(message.version, () => unpack(message, codec, message.version < versions.current));
 }
 
 const optionsOf = <T, Reply>(message: Message<T, Reply>): MessageOptions<T, Reply> => Reflect.get(message, OPTIONS) ?? {};
@@ -81,11 +87,11 @@ export function message<T = void, Reply = void>(type: string, options: MessageOp
   if (typeof type !== 'string' || !type) throw new TypeError('a type of message needs a name');
   if (type === REJECTED) throw new TypeError(`the name ${REJECTED} is reserved; use onRejected()`);
   if (type === UNREAD) throw new TypeError(`the name ${UNREAD} is reserved; use onUnread()`);
-  const { codec, replyCodec } = options;
+  const { codec, replyCodec, revert } = options;
   const versions = new Versions(`the message ${type}`, options);
-  return Object.assign((data: T) => ({ type, version: versions.current, data, ...((codec ?? replyCodec) && { [OPTIONS]: options }) }), {
+  return Object.assign((data: T) => ({ type, version: versions.current, data, ...((codec ?? replyCodec ?? revert) && { [OPTIONS]: options }) }), {
     type,
-    read: (message: Message) => versions.read(message.version, () => unpack(message, codec)),
+    read: (message: Message) => read(versions, message, codec),
     encodeReply: (reply: Reply) => (reply === undefined ? undefined : (strictJson.encode(pack(reply, replyCodec)) as string)),
   });
 }
@@ -97,7 +103,12 @@ const isMessage = (value?: Partial<Message> | null): value is Message => typeof 
 /** One that no handler can read would block its inbox. */
 export function encodeMessage(message: Message): string {
   if (typeof message === 'object' && isMessage(message)) {
-    return strictJson.encode({ type: message.type, version: message.version, ...pack(message.data, optionsOf(message).codec) }) as string;
+    const { type, version, data } = message;
+    const options = optionsOf(message);
+    if (!options.revert) return strictJson.encode({ type, version, ...pack(data, options.codec) }) as string;
+    const versions = new Versions(`the message ${type}`, options);
+    const encode = (old: unknown) => strictJson.encode({ type, version: version - 1, ...pack(old, options.codec, false) }) as string;
+    return versions.revert(data, encode, (body) => read(versions, decodeMessage(body), options.codec));
   }
   throw new TypeError("this is no message; declare its type with const Name = message('Name'), and pass Name(data)");
 }

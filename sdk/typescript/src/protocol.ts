@@ -72,6 +72,11 @@ export function operation(method: Method, path: string, body?: Stored): string {
   return JSON.stringify({ method, path, base64: Buffer.from(body).toString('base64') });
 }
 
+export function isSame(value: Stored, other: Stored | null | undefined): boolean {
+  if (other === null || other === undefined) return false;
+  return typeof value === 'string' && typeof other === 'string' ? value === other : Buffer.from(value).equals(Buffer.from(other));
+}
+
 export function bodyOf({ text, base64 = '' }: Body): Stored {
   return text ?? Buffer.from(base64, 'base64');
 }

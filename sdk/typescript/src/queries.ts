@@ -49,6 +49,9 @@ export interface Page<V = undefined> {
   next: string | undefined;
 }
 
+/** The proxy counts no further. */
+const MAX_COUNT = 100_000;
+
 type Entry = Body & { key: string; term: string };
 
 function conditions(query: Query): string[] {
@@ -104,10 +107,12 @@ export class Index<V, K = Term> {
     }
   }
 
-  /** The number of entries in all pages. It stops at `upTo`, which is at most 100,000. */
-  async count(query: Query<K> = {}, upTo = 10_000): Promise<number> {
-    const text = await find(running.getStore(), [this.#target, parameters({ count: upTo }), ...conditions(query as Query)].join('&'));
-    return json.decode<{ count: number }>(text).count;
+  /** The number of entries in all pages. It stops at `upTo`, which is at most 100,000. Without that, it throws a `RangeError` at 100,000. */
+  async count(query: Query<K> = {}, upTo?: number): Promise<number> {
+    const text = await find(running.getStore(), [this.#target, parameters({ count: upTo ?? MAX_COUNT }), ...conditions(query as Query)].join('&'));
+    const { count } = json.decode<{ count: number }>(text);
+    if (upTo === undefined && count >= MAX_COUNT) throw new RangeError(`at least ${MAX_COUNT} entries match; pass upTo to stop counting there, or narrow the query`);
+    return count;
   }
 
   /** The entries of all pages. An entity whose term changes meanwhile may appear twice, or not at all. */

@@ -44,6 +44,13 @@ function difference(written: unknown, read: unknown, seen: Map<object, Set<objec
   return undefined;
 }
 
+export const isEqual = (a: unknown, b: unknown): boolean => difference(a, b, new Map()) === undefined;
+
+export function checkReadsBack(written: unknown, read: unknown, remedy: string): void {
+  const found = difference(written, read, new Map());
+  if (found) throw new TypeError(`value${found}; ${remedy}`);
+}
+
 const checkedCodecs = new WeakSet<object>();
 
 /** The codec, but a write fails unless it reads back the same. */
@@ -52,8 +59,7 @@ export function checked<T>(codec: Codec<T>): Codec<T> {
   const wrapper: Codec<T> = {
     encode(value) {
       const stored = codec.encode(value);
-      const found = difference(value, codec.decode(stored), new Map());
-      if (found) throw new TypeError(`value${found}; convert it, or use a codec that keeps it`);
+      checkReadsBack(value, codec.decode(stored), 'convert it, or use a codec that keeps it');
       return stored;
     },
     decode: (stored) => codec.decode(stored),

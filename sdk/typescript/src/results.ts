@@ -2,6 +2,7 @@
 import { json, type Codec } from './codecs.js';
 import { FunkError } from './error.js';
 import { Unstorable } from './failures.js';
+import { decodeFields, decodeOlder } from './fields.js';
 import type { Stored } from './protocol.js';
 import { checked } from './readback.js';
 import { splitVersion, withVersion } from './versions.js';
@@ -37,6 +38,6 @@ export function encodeResult<R>(name: string, result: R, codec: Codec<R>, versio
 export function decodeResult<R>(name: string, stored: Stored, { codec, migrate }: Reading<R>, current: number): R {
   const { version, content } = splitVersion(stored) ?? { version: 1, content: stored };
   if (version > current) throw new FunkError(501, `the result of "${name}" was written by a newer version (${version}; this program has ${current}); finish the rollout`);
-  const result = codec.decode(content);
-  return version < current && migrate ? migrate(version, result as never) : result;
+  if (version < current && migrate) return migrate(version, decodeOlder(codec, content) as never);
+  return codec === resultJson ? codec.decode(content) : decodeFields(codec, content);
 }

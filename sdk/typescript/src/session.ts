@@ -1,7 +1,9 @@
 import { running } from './calls.js';
 import { Controller } from './cancellation.js';
+import type { Codec } from './codecs.js';
+import { Copies } from './copies.js';
 import { PlatformError } from './error.js';
-import { bodyOf, changesHeader, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
+import { bodyOf, changesHeader, isSame, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 import { Transaction } from './transaction.js';
 import { tryHasEnded } from './tries.js';
 
@@ -9,10 +11,6 @@ const COMMIT = operation('POST', '/commit');
 const ROLLBACK = operation('POST', '/rollback');
 /** The reply to the result of a try whose reads are outdated. */
 export const CONFLICT = 203;
-
-function isSame(value: Stored, other: Stored | null | undefined): boolean {
-  return other !== null && other !== undefined && (value === other || Buffer.from(value).equals(Buffer.from(other)));
-}
 
 /** Their errors cannot undo the commit. */
 function runCallbacks(callbacks: (() => unknown)[]): void {
@@ -28,6 +26,9 @@ export class Session {
   readonly own = new Transaction();
   /** In a job: the transaction of the try whose action is calling, if any. */
   currentTry: (() => Transaction | undefined) | undefined;
+  readonly copies = new Copies();
+  /** Whether an error of its request has reached the framework. */
+  hasFailed = (): boolean => false;
   /** Whether the status of the response has discarded changes. */
   hasDiscarded = false;
   /** The last commit or rollback. */
@@ -122,6 +123,11 @@ export class Session {
     return updates.size > 0 ? Promise.all(updates) : undefined;
   }
 
+  checkCopies(caller: Transaction): void {
+    const loss = this.copies.findLoss(caller);
+    if (loss) throw loss;
+  }
+
   checkOpen(caller = this.#caller): void {
     if (this.#isClosed) throw new PlatformError(410, 'this entity is closed: its response has begun or its transaction has ended; use it earlier, or call transaction()');
     if (caller.isClosed) throw tryHasEnded();
@@ -211,6 +217,20 @@ export class Session {
     return updated;
   }
 
+  /** Returns `value`, which the program has got from `path`. */
+  handOut<T>(path: string, stored: Stored, value: T, codec: Codec<T>): T {
+    return this.copies.add(this.#caller, path, stored, value, codec);
+  }
+
+  /** Sets a value whose encoding depends on the stored one. If that has to be read first, the result says when it is set. */
+  replaceValue(encode: (stored: Stored | null) => Stored): Promise<void> | undefined {
+    const transaction = this.#writeTarget();
+    if (!transaction) return undefined;
+    if (transaction.cache.value !== undefined && transaction.updates.size === 0) return void this.setValue(encode(transaction.cache.value));
+    const { deletions } = transaction;
+    return this.update((stored) => (transaction.deletions === deletions ? this.setValue(encode(stored)) : undefined));
+  }
+
   setValue(value: Stored): void {
     const transaction = this.#writeTarget();
     if (!transaction || isSame(value, transaction.cache.value)) return;
@@ -227,6 +247,8 @@ export class Session {
     if (!transaction) return;
     transaction.push([operation('DELETE', '')]);
     transaction.cache.value = null;
+    transaction.deletions++;
+    this.copies.noteDeletions('');
   }
 
   afterCommit(callback: () => unknown): void {
@@ -328,7 +350,11 @@ export class Session {
       await Promise.all(transaction.updates);
       this.checkOpen(how === 'result' ? this.own : transaction);
     }
+    // A job may keep a changed copy through its steps and waits, and store it later.
+    if (how === 'commit' && last.length === 0) this.checkCopies(transaction);
+    if (how === 'rollback') this.copies.discard(transaction);
     const { writes, callbacks } = transaction.end();
+    this.copies.trim();
     // A wait that begins leaves its commit to the response, which then makes no call for these.
     const commitsFirst = how === 'wait' && ((this.#isPending && transaction === this.own) || callbacks.length > 0);
     if (transaction === this.own) this.#isPending = false;
@@ -371,6 +397,7 @@ export class Session {
     // A rollback may be in flight. If it has failed, so does the request, in the proxy.
     if (this.#isClosed) return this.#lastCall?.catch(() => {});
     this.isCutOff ||= this.controller.isAborted;
+    if (status < 400 && this.hasFailed()) return this.abort();
     if (status < 400 && this.#responders === 0 && own.updates.size > 0) {
       const closed = Promise.all(own.updates).then(() => this.close(status));
       return closed.finally(() => (this.#isClosed = true));
@@ -384,6 +411,12 @@ export class Session {
     }
     if (this.#responders > 0 && own.hasSentWrites) {
       return Promise.reject(new Error('a response has begun before the handler of withEntity() has returned, so its changes are discarded'));
+    }
+    const loss = this.#responders === 0 ? this.copies.findLoss(own) : undefined;
+    if (loss) {
+      this.headers = {};
+      // An error handler may still respond with success.
+      return (own.hasSentWrites ? this.#rollback(own) : Promise.resolve()).then(() => Promise.reject(loss));
     }
     if (this.#isPending) writes.push(operation('DELETE', '/pending'));
     if (own.afterCommit.length > 0) return this.#call(own, [...writes, operation('PUT', '/outcome')]).then(() => void this.#awaitOutcome());

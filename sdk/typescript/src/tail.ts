@@ -3,6 +3,7 @@ import { retry } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
 import { PlatformError } from './error.js';
+import { decodeFields } from './fields.js';
 import { address, bodyOf, checkName, query, request, type Body } from './protocol.js';
 import type { Session } from './session.js';
 
@@ -64,7 +65,8 @@ export interface Source<T> {
   codec: Codec<T>;
 }
 
-type Page = { entries: (Body & { index: number; id: string })[]; cursor: string; gap: boolean; ended: boolean };
+/** `created`: the reader began on a key without an entity, and this page belongs to one that has been created since. */
+type Page = { entries: (Body & { index: number; id: string })[]; cursor: string; gap: boolean; ended: boolean; created?: boolean };
 
 async function readPage<T>({ session, kind, key, log, codec }: Source<T>, cursor: string, { after, timeout, signal, onGap }: WaitOptions) {
   const target = `/wait?${address(kind, key)}&${query({ log: checkName(log), after, timeout })}`;
@@ -75,7 +77,7 @@ async function readPage<T>({ session, kind, key, log, codec }: Source<T>, cursor
   if (page.ended) throw new LogEnded();
   if (page.gap && !onGap) throw new LogTrimmed();
   if (page.gap) await onGap?.();
-  return { ...page, entries: page.entries.map((entry) => ({ index: entry.index, id: entry.id, value: codec.decode(bodyOf(entry)) })) };
+  return { ...page, entries: page.entries.map((entry) => ({ index: entry.index, id: entry.id, value: decodeFields(codec, bodyOf(entry)) })) };
 }
 
 function firstCursor({ session, kind, key }: Source<unknown>): string {
@@ -83,9 +85,11 @@ function firstCursor({ session, kind, key }: Source<unknown>): string {
 }
 
 export async function wait<T>(source: Source<T>, options: WaitOptions): Promise<Entry<T>[]> {
-  const { entries, cursor, gap } = await readPage(source, options.after === undefined ? firstCursor(source) : 'after', options);
+  let page = await readPage(source, options.after === undefined ? firstCursor(source) : 'after', options);
   // Without an entry the caller has no id beyond the gap, and would ask again at once.
-  return gap && entries.length === 0 ? (await readPage(source, cursor, options)).entries : entries;
+  if (page.gap && !page.created && page.entries.length === 0) page = await readPage(source, page.cursor, options);
+  if (page.created) await new Authorisation(source.session, undefined).checkAnew();
+  return page.entries;
 }
 
 /** How long the reader of a tail may continue without a new check. */
@@ -108,6 +112,13 @@ class Authorisation {
     return Math.max(0, Math.min(WAIT_SECONDS, Math.ceil(this.#expires - performance.now()) / 1000));
   }
 
+  /** The reader was authorised for a key without an entity, which says nothing about the entity that it has now. */
+  async checkAnew(): Promise<void> {
+    if (this.#expires === Infinity) return;
+    this.#renew();
+    if (!(await this.recheck?.())) throw new LogEnded('the entity of this log was created after its reader was authorised; authorise the reader again');
+  }
+
   async check(): Promise<void> {
     if (performance.now() < this.#expires) return;
     this.#renew();
@@ -127,6 +138,7 @@ export async function* tail<T>(source: Source<T>, { after, signal, onGap, rechec
       if (!signal?.aborted) throw error;
     });
     if (!page) return;
+    if (page.created) await authorisation.checkAnew();
     for (const entry of page.entries) {
       await authorisation.check();
       yield entry;

@@ -10,7 +10,7 @@ import compression from 'compression';
 import cors from 'cors';
 import express from 'express';
 import Fastify from 'fastify';
-import { Kind, nodeHandler, withEntity } from 'funk-cluster';
+import { attachFetch, Kind, nodeHandler, withEntity } from 'funk-cluster';
 import { Hono } from 'hono';
 import { compress } from 'hono/compress';
 import { cors as honoCors } from 'hono/cors';
@@ -124,7 +124,26 @@ const impatient = (view) =>
     }),
   );
 
+/** An error that does not pass through the SDK: middleware has changed the entity, or the handler passes its error on. */
+const thrower = () => Promise.reject(new Error('deliberate'));
+const forgivingExpress = (...handlers) => express().get('/:row/:key', ...handlers).use((error, request, response, next) => (response.headersSent ? next(error) : response.send('forgiven')));
+async function forgivingFastify(route) {
+  const app = Fastify().setErrorHandler((error, request, reply) => reply.code(200).send('forgiven'));
+  await app.get('/:row/:key', route).ready();
+  return app.routing;
+}
+const forgivingHono = new Hono().get('/:row/:key', (c, next) => withEntity(c.req.raw, (counter) => work(counter, c.req.url).then(next).then(() => c.res)), thrower);
+const errorRows = {
+  'express-next': forgivingExpress(nodeHandler((counter, request, response, next) => work(counter, request.url).then(() => next(new Error('deliberate'))))),
+  'express-later': forgivingExpress(nodeHandler((counter, request, response, next) => work(counter, request.url).then(() => next())), thrower),
+  'hono-later': getRequestListener(attachFetch([], forgivingHono)),
+  'fastify-send': await forgivingFastify({ handler: counters.fastifyHandler('key', (counter, request, reply) => work(counter, request.url).then(() => reply.send(new Error('deliberate')))) }),
+  'fastify-later': await forgivingFastify({ preHandler: counters.fastifyHandler('key', (counter, request) => work(counter, request.url)), handler: thrower }),
+};
+forgivingHono.onError((error, c) => c.text('forgiven'));
+
 const others = express()
+  .get('/error-rows', (request, response) => response.json(Object.keys(errorRows)))
   .get('/rows', (request, response) => response.json(Object.keys(rows)))
   .get('/calls', (request, response) => response.json(calls))
   .get('/impatient/:key', impatient((request) => request))
@@ -146,4 +165,4 @@ const others = express()
     });
   }));
 
-createServer((request, response) => (rows[request.url.split('/')[1]] ?? others)(request, response)).listen(process.env.PORT, '127.0.0.1');
+createServer((request, response) => ({ ...rows, ...errorRows }[request.url.split('/')[1]] ?? others)(request, response)).listen(process.env.PORT, '127.0.0.1');

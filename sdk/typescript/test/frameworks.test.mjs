@@ -29,6 +29,15 @@ for (const row of await client.get('/rows')) {
   });
 }
 
+for (const row of await client.get('/error-rows')) {
+  test(`${row}: an error that the SDK does not catch discards the changes`, async () => {
+    for (const query of ['', 'read']) {
+      assert.equal(await (await client.fetch(`/${row}/${row}?${query}`)).text(), 'forgiven');
+      assert.deepEqual(await client.get(`/stored/${row}`), [0, 0]);
+    }
+  });
+}
+
 test('a success that overtakes the handler fails', async () => {
   for (const row of ['impatient', 'impatient-unseen']) {
     await assert.rejects(client.get(`/${row}/${row}`), { status: 500 });

@@ -4,8 +4,9 @@ import type { IncomingMessage } from 'node:http';
 import { serve } from '@hono/node-server';
 import type { Express, Request, Response } from 'express';
 import type { FastifyInstance, FastifyRequest } from 'fastify';
-import { attach, attachFetch, FunkError, Kind, Limit, message, type Entity, type Job } from 'funk-cluster';
+import { attach, attachFetch, FunkError, json, Kind, Limit, message, type Entity, type Job } from 'funk-cluster';
 import type { Context, Hono } from 'hono';
+import { z } from 'zod';
 
 type Cart = { items: string[] };
 type Order = { status: string };
@@ -42,6 +43,21 @@ export function versions() {
     version: 2,
     migrate: (version, old: { balance: number }) => ({ cents: old.balance }),
   });
+  return accounts;
+}
+
+export function revertedVersions() {
+  const accounts = new Kind<{ cents: number }>('account', {
+    version: 2,
+    migrate: (version, old: { balance: number }) => ({ cents: old.balance }),
+    revert: (account) => ({ balance: account.cents }),
+  });
+  return accounts;
+}
+
+export function schemas(): Kind<{ cents: number }> {
+  const Account = z.object({ cents: z.number().default(0) });
+  const accounts = new Kind('account', { codec: { encode: json.encode, decode: (stored) => Account.parse(json.decode(stored)) } });
   return accounts;
 }
 

@@ -181,9 +181,10 @@ export function testOrders(cluster) {
     await assert.rejects(cluster.skipWait('process', 'skipped', 'fulfil:86400'), { status: 404 });
   });
 
-  test('an old value without valid terms is left out of its index, and can still be changed', async () => {
+  test('an old value without valid terms fails the queries of its index, and can still be changed', async () => {
     await order('invalid', 'set', [{ tags: ['skipped', null] }], 'old');
-    assert.deepEqual(await keys('tags', { equal: 'skipped' }), []);
+    const refused = await fetch(`${cluster.url}/orders/find`, { method: 'POST', body: JSON.stringify(['tags', { equal: 'skipped' }]) });
+    assert.equal(refused.status, 503);
     await order('invalid', 'merge', { status: 'changed' });
     assert.deepEqual(await keys('status', { equal: 'changed' }), ['invalid']);
     await order('invalid', 'merge', { tags: ['skipped'] });

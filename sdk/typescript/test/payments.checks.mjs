@@ -17,6 +17,17 @@ export function testPayments({ client, url }) {
       assert.deepEqual([action, input, await valueOf('payer', key), await valueOf('wallet', key)], [action, input, [21, 10, 20], 21]);
     }));
 
+  test('so does a call from a route without a key, when its client retries', () =>
+    forAll(['express', 'listener', 'hono', 'fastify'], async (key, framework) => {
+      assert.deepEqual([framework, await post(`/pay/${framework}/${key}`, {}), await post(`/pay/${framework}/${key}`, {})], [framework, 20, 40]);
+    }));
+
+  test('a call that differs from that of the first run is refused', async () => {
+    const key = ++lastKey;
+    await assert.rejects(post(`/pay/express/${key}`, { differs: true }), { status: 422 });
+    assert.equal(await valueOf('wallet', key), 20);
+  });
+
   test('equal calls of two steps are two calls', async () => {
     await post('/payer/1/job', 'twins');
     assert.deepEqual(await valueOf('payer', 1), [10, 20]);

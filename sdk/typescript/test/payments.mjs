@@ -9,7 +9,7 @@ import { validator } from 'hono/validator';
 
 export const payers = new Kind('payer');
 export const wallets = new Kind('wallet', { key: Number });
-const [Pay, Settle, Throw] = ['Pay', 'Settle', 'Throw'].map((name) => message(name));
+const [Pay, Tip, Settle, Throw] = ['Pay', 'Tip', 'Settle', 'Throw'].map((name) => message(name));
 const Book = message('Book', { codec: structured, replyCodec: structured });
 const Spell = message('Spell', { codec: bytes, replyCodec: text });
 
@@ -17,7 +17,7 @@ const Spell = message('Spell', { codec: bytes, replyCodec: text });
 const runs = {};
 const isFirstRun = ({ key }) => (runs[key] = (runs[key] ?? 0) + 1) === 1;
 
-wallets.on(Pay, (wallet, amount) => wallet.update((paid = 0) => paid + amount));
+for (const type of [Pay, Tip]) wallets.on(type, (wallet, amount) => wallet.update((paid = 0) => paid + amount));
 wallets.on(Spell, (wallet, data) => data.join());
 wallets.on(Book, (wallet, date) => {
   if (date.getTime() === 0) throw new FunkError(422, 'too early é');
@@ -43,7 +43,7 @@ payers.onRejected(Book, (payer, date, rejection) => payer.set([date.getTime(), r
 /** Its first run fails after its calls. The second begins with a call that the first has not made. */
 async function settle(payer) {
   const isFirst = isFirstRun(payer);
-  const replies = isFirst ? [] : [await wallets.call(payer.key, Pay(1))];
+  const replies = isFirst ? [] : [await wallets.call(payer.key, Tip(1))];
   replies.push(await wallets.call(payer.key, Pay(10)), await payer.call(wallets, payer.key, Pay(10)));
   if (isFirst) throw new FunkError(503, 'deliberate');
   payer.set(replies);
@@ -82,15 +82,29 @@ const actions = {
 const run = async (entity, request, response) => response.json((await actions[request.params.action](entity, request.body)) ?? null);
 const claim = (payer) => payer.update((count = 0) => count + 1);
 
+async function payTwice(key, { differs }) {
+  const isFirst = isFirstRun({ key });
+  await wallets.call(key, Pay(differs && !isFirst ? 11 : 10));
+  const paid = await wallets.call(key, Pay(10));
+  if (isFirst) throw new FunkError(503, 'deliberate');
+  return paid;
+}
+
 const hono = new Hono();
+hono.post('/pay/hono/:key', async (c) => c.json(await payTwice(c.req.param('key'), await c.req.json())));
 hono.post('/payer/:id/hono/claim', validator('param', ({ id }) => ({ id: id.toLowerCase() })), payers.honoHandler('id', async (payer, c) => c.json(await claim(payer))));
 hono.post('/payer/:id/hono/refuse', (c) => payers.withEntity(c.req.raw, c.req.param('id'), (payer) => claim(payer).then(() => Promise.reject(errors.funk(409)))));
 hono.post('/payer/:id/hono/relay', payers.honoHandler('id', (payer) => actions.callThrow(payer, ['response', 403])));
 const fastify = Fastify();
 fastify.post('/payer/:id/fastify/claim', { schema: { params: { type: 'object', properties: { id: { type: 'integer' } } } } }, payers.fastifyHandler('id', claim));
+fastify.post('/pay/fastify/:key', (request) => payTwice(request.params.key, request.body));
 await fastify.ready();
 
 export const paymentRoutes = express.Router();
+// Routes without a key, whose first run fails after its call.
+for (const [framework, serve] of Object.entries({ hono: getRequestListener(hono.fetch), fastify: fastify.routing })) paymentRoutes.post(`/pay/${framework}/:key`, (request, response) => serve(request, response));
+paymentRoutes.post('/pay/express/:key', express.json(), async (request, response) => response.json(await payTwice(request.params.key, request.body)));
+paymentRoutes.post('/pay/listener/:key', (request, response, next) => request.resume().on('end', () => payTwice(request.params.key, {}).then((paid) => response.json(paid), next)));
 for (const kind of [payers, wallets]) paymentRoutes.post(`/${kind.name}/:key/:action`, express.json({ strict: false }), kind.nodeHandler('key', run));
 paymentRoutes.post('/payer/:key/untyped/:action', nodeHandler(run));
 paymentRoutes.post('/payer/:id/express/claim', payers.nodeHandler((request) => parseInt(request.params.id), async (payer, request, response) => response.json(await claim(payer))));

@@ -5,8 +5,10 @@ import { test } from 'node:test';
 import { isDeepStrictEqual, types } from 'node:util';
 import fc from 'fast-check';
 import { bytes, json, Kind, message, structured, text } from 'funk-cluster';
+import { z } from 'zod';
 import { handlePage } from '../dist/changes.js';
 import { decodeMessage, encodeMessage } from '../dist/messages.js';
+import { parseGuarded } from '../dist/numbers.js';
 import { SEED } from './seed.mjs';
 
 const codecOf = (options) => new Kind('kind', options).definition.codec;
@@ -79,7 +81,7 @@ test('a value is migrated from older versions, and not read by them', () => {
   }
   assert.throws(() => first.decode(second.encode({ cents: 1 })), { status: 500, message: /newer version \(2; this program has 1\)/ });
   assert.throws(() => codecOf({ version: 2, migrate() {} }).decode('1'), /must return/);
-  for (const options of [{ version: 2 }, { version: 0 }, { version: '1' }]) assert.throws(() => codecOf(options), TypeError);
+  for (const options of [{ version: 2 }, { version: 0 }, { version: '1' }, { revert() {} }]) assert.throws(() => codecOf(options), TypeError);
   const stored = Buffer.of(1);
   codecOf({ codec: bytes }).decode(stored).fill(2);
   assert.equal(stored[0], 1);
@@ -94,6 +96,53 @@ test('so is a message', () => {
   assert.throws(() => sent(First({ at: new Date() })), /value\.data\.at/);
   for (const mistake of [{ type: 'Pay', euros: 1 }, First]) assert.throws(() => encodeMessage(mistake), /no message/);
   assert.throws(() => decodeMessage(Buffer.from('{"data":1}')), /no type/);
+});
+
+test('a number that would be rounded is not read', () => {
+  for (const number of ['1234567890123456789', '-9007199254740993', '1234567890123456768', '0.1234567890123456789012', '1e400', '1e-400']) {
+    for (const stored of [number, `{"a": [1, ${number}]}`]) assert.throws(() => json.decode(stored), RangeError, stored);
+    assert.deepEqual(json.decode(JSON.stringify(['\\', `":${number}`])), ['\\', `":${number}`]);
+  }
+  assert.deepEqual(json.decode('[9007199254740992,1000000000000000000000,0.10000000000000001,1.5000000000000000000]'), [2 ** 53, 1e21, 0.1, 1.5]);
+  // A client may not need every field of a response.
+  const response = parseGuarded('{"ids":[1,1234567890123456789]}');
+  assert.equal(response.ids[0], 1);
+  assert.throws(() => response.ids[1], RangeError);
+  fc.assert(fc.property(fc.double({ noNaN: true, noDefaultInfinity: true }), (number) => json.decode(json.encode(number)) === number), RUNS);
+  assert.throws(() => codecOf({ codec: schema({ id: z.number() }) }).decode('{"id":1234567890123456789}'), /value\.id has a number/);
+});
+
+/** A codec that drops unknown fields, and rounds numbers. */
+const schema = (fields, prepare = (data) => data) => ({ encode: JSON.stringify, decode: (stored) => z.object(fields).parse(prepare(JSON.parse(text.decode(stored)))) });
+const cents = z.number().default(0);
+
+test('a renamed field does not read as its default', () => {
+  assert.throws(() => codecOf({ codec: schema({ cents }) }).decode('{"balance":500}'), /lacks "cents" and has the unknown "balance"/);
+  assert.throws(() => codecOf({ codec: schema({ list: z.array(z.object({ cents })) }) }).decode('{"list":[{"balance":0}]}'), /value\.list\[0\] lacks/);
+  const aliased = codecOf({ codec: schema({ cents, id: z.string().default(() => crypto.randomUUID()) }, (data) => ({ cents: data.balance, ...data })) });
+  for (const balance of [0, 1, 500]) assert.equal(aliased.decode(JSON.stringify({ balance })).cents, balance);
+  assert.equal(aliased.encode({ cents: 1, id: 'a' }, '{"balance":500}'), '{"cents":1,"id":"a"}');
+  for (const field of [cents, z.number()]) {
+    const migrated = codecOf({ codec: schema({ cents: field }), version: 2, migrate: (version, { balance }) => ({ cents: balance }) });
+    assert.deepEqual(migrated.decode('{"balance":500}'), { cents: 500 });
+  }
+});
+
+test('unknown fields stay with their object', () => {
+  const codec = codecOf({ codec: schema({ inner: z.object({ cents }).optional(), list: z.array(z.object({ cents })) }) });
+  const stored = '{"inner":{"cents":1,"id":1234567890123456789},"list":[{"cents":1,"tag":"a"},{"cents":2}],"__proto__":1}';
+  const write = (inner, ...list) => codec.encode({ inner, list: list.map((cents) => ({ cents })) }, stored);
+  assert.equal(write({ cents: 5 }, 3, 1), '{"inner":{"cents":5,"id":1234567890123456789},"list":[{"cents":3},{"cents":1,"tag":"a"}],"__proto__":1}');
+  assert.equal(write(undefined, 2), '{"list":[{"cents":2}],"__proto__":1}');
+  assert.throws(() => write(undefined, 7, 2), /value\.list has a changed element/);
+  assert.throws(() => codec.encode({ list: [{ cents: 1 }] }, '{"list":[{"cents":1,"tag":"a"},{"cents":1}]}'), /changed element/);
+});
+
+test('a message with an unknown field is not read', () => {
+  const [Older, Newer] = [{ cents }, { cents, currency: z.string().nullable() }].map((fields) => message('Pay', { codec: schema(fields) }));
+  const read = (currency) => Older.read(decodeMessage(encodeMessage(Newer({ cents: 1, currency }))));
+  assert.throws(() => read('EUR'), /does not know the field "currency"/);
+  assert.deepEqual(read(null), { cents: 1 });
 });
 
 test('CommonJS gets the same exports, without loading an ES module', async () => {

@@ -1,8 +1,9 @@
-"""Checks the TypeScript SDK with a built program. Without a PART it runs all but `pods`:
+"""Checks the TypeScript SDK with a built program. Without a PART it runs all but `pods` and `versions`:
 
   install      only installs the packages
   types        the types against Express, Hono and Fastify, and the planted type mistakes
   tests        the SDK alone, and behind the real proxy
+  versions     values, calls and frameworks on the oldest and the newest supported Node
   workflows    the scenarios of testing/suites/programs/workflow_scenarios.py, with a crash at each commit
   quickstart   builds the npm packages, or takes those in the folder $PACKAGES, and follows docs/learning/typescript.md in a clean project,
                up to its chaos run
@@ -26,7 +27,7 @@ from pathlib import Path
 from ..commands import Variables, expect, output, run
 from ..folders import copy_into, remove
 from ..project import ROOT, TARGET, TOOL
-from ..tools import locked, node_packages, provide
+from ..tools import conda_environment, locked, node_packages, provide
 from .options import Options, Part, parse
 from .python import run_pods
 
@@ -36,6 +37,8 @@ TOOLS = TARGET / "sdk-typescript"
 BUILDS = TOOLS / "builds"
 # Only a hang takes this long. Unlike the timeout of `run`, this program also stops the processes that the command has started.
 TIMEOUT = ("timeout", "600")
+# The oldest and the newest supported Node.
+VERSIONS = ("node20.5", "node26")
 
 
 def install() -> Path:
@@ -82,8 +85,8 @@ class Copy:
         with suppress(OSError):
             complete.rename(shared)
 
-    def run_test(self, name: str, variables: Variables | None = None) -> None:
-        run(*TIMEOUT, "node", "--test-reporter", "spec", self.sdk / f"test/{name}.test.mjs", cwd=ROOT, env=variables)
+    def run_test(self, name: str, variables: Variables | None = None, node: Path | str = "node") -> None:
+        run(*TIMEOUT, node, "--test-reporter", "spec", self.sdk / f"test/{name}.test.mjs", cwd=ROOT, env=variables)
 
     def example(self, folder: str, *patterns: str) -> Path:
         """Copies the matching files of an example, and installs its packages. Returns the copy's folder."""
@@ -101,8 +104,16 @@ def tests(copy: Copy, options: Options) -> None:
     copy.build()
     for name in ("client", "values", "terms", "routes", "errors"):
         copy.run_test(name)
-    for name in ("entity", "frameworks", "kinds", "jobs"):
+    for name in ("entity", "frameworks", "kinds", "jobs", "releases"):
         copy.run_test(name, {"FUNK_PROGRAM": options.funk})
+
+
+def versions(copy: Copy, options: Options) -> None:
+    copy.build()
+    for version in VERSIONS:
+        node = conda_environment(version) / "bin/node"
+        for name in ("values", "errors", "frameworks", "kinds", "releases"):
+            copy.run_test(name, {"FUNK_PROGRAM": options.funk}, node)
 
 
 def workflows(copy: Copy, options: Options) -> None:
@@ -170,7 +181,7 @@ def in_own_copy(part: Callable[[Copy, Options], None], options: Options) -> None
 
 
 PARTS: dict[str, Part] = {"install": lambda _: install()}
-PARTS |= {part.__name__: partial(in_own_copy, part) for part in (types, tests, workflows, quickstart, examples, servers, pods)}
+PARTS |= {part.__name__: partial(in_own_copy, part) for part in (types, tests, versions, workflows, quickstart, examples, servers, pods)}
 
 
 def main() -> None:
