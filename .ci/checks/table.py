@@ -21,6 +21,7 @@ TOOLS_OF_TESTS = ("ip", "nft", "chromium", "node", "postgresql", "pgbouncer")
 PYTHON_SDK = ("sdk/python", "testing/suites/sdks")
 TYPESCRIPT_SDK = ("sdk/typescript", "testing/suites/sdks")
 PROGRAMS = "testing/suites/programs"
+BEHAVIOURS = ("testing/suites/behaviours", "cluster/examples/behaviours.rs")
 JOB_MODEL = "testing/suites/jobs"
 RUST_INTERPRETER = "cluster/examples/generated_jobs"
 MANUAL = ("docs", "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
@@ -166,6 +167,13 @@ GATE = [
         "the scenarios of jobs in Rust",
         '.ci/tool programs.workflows "$examples/workflows"',
         load=Load.CLOCK, after=("build",), uses=("funk-cluster",), paths=("cluster/examples/workflows.rs", PROGRAMS), job="drills",
+    ),
+    gate(
+        "behaviours",
+        "one table of what programs get by default, in Rust and with seven frameworks, through a release and its rollback",
+        '.ci/tool behaviours "$funk" --rust "$examples/behaviours"',
+        load=Load.CLOCK, after=("build",), uses=(*PROGRAM, "funk-cluster"), paths=(*BEHAVIOURS, *PYTHON_SDK, *TYPESCRIPT_SDK, JOB_MODEL),
+        tools=("node",), job="drills",
     ),
     gate(
         "python-model",

@@ -130,7 +130,6 @@ export const ROUTES = [
   [['GET'], '/accounts/:key/watch', accounts, watch],
   [['POST'], '/accounts/:key/credit', accounts, (account) => account.send(accounts, account.key, Credit({ cents: 1, factor: 100 }), { after: 3600 })],
   [['POST'], '/profiles/:key/set/:field/:text', profiles, setField],
-  [['GET'], '/profiles/:key', profiles, async (profile) => [(await profile.get()) ?? empty(Profile), await profile.map('rows', ProfileRow).get('0')]],
   [['POST'], '/wallets/:key/add/:count', wallets, async (wallet, { count }) => (await wallet.update((old) => ({ [WALLET_FIELD]: (old?.[WALLET_FIELD] ?? 0) + Number(count) })))[WALLET_FIELD]],
   [['POST'], '/pay/:key', undefined, pay],
   [['GET'], '/find/:index/:prefix', undefined, async ({ index, prefix }) => (await indexes[index].find({ prefix })).entries.map(({ key }) => key)],

@@ -4,7 +4,7 @@ import inspect
 import os
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -238,11 +238,6 @@ def set_field(profile: Entity[Any], field: str, text: str) -> None:
         profile.map("rows", ProfileRow).put("0", row)
 
 
-def show(profile: Entity[Any]) -> list[object]:
-    row = profile.map("rows", ProfileRow).get("0")
-    return [asdict(profile.get()), row and asdict(row)]
-
-
 def deposit(wallet: Entity[Any], count: str) -> int:
     field = "balance" if IS_SECOND else "cents"
     setattr(wallet.get(), field, total := int(getattr(wallet.get(), field)) + int(count))
@@ -274,7 +269,6 @@ ROUTES: list[tuple[list[str], str, Kind[Any] | None, Callable[..., object]]] = [
     (["GET"], "/accounts/{key}/watch", accounts, watch),
     (["POST"], "/accounts/{key}/credit", accounts, credit),
     (["POST"], "/profiles/{key}/set/{field}/{text}", profiles, set_field),
-    (["GET"], "/profiles/{key}", profiles, show),
     (["POST"], "/wallets/{key}/add/{count}", wallets, deposit),
     (["POST"], "/pay/{key}", None, pay),
     (["GET"], "/find/{index}/{prefix}", None, find),
