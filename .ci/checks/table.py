@@ -381,7 +381,7 @@ FULL = [
         "python-versions",
         "the Python SDK's values, calls and frameworks on the oldest and the newest supported Python",
         '.ci/tool sdks.python "$funk" versions',
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=PYTHON_SDK, tools=("python3.11", "python3.15"),
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=PYTHON_SDK,
     ),
     full(
         "node-versions",

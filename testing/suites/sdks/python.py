@@ -20,7 +20,7 @@ from pathlib import Path
 from ..commands import Argument, run
 from ..folders import remove
 from ..project import ROOT, TARGET, TOOL
-from ..tools import provide, python_packages
+from ..tools import conda_environment, provide, python_packages
 from .options import Options, Part, parse
 
 TOOLS = TARGET / "sdk-python"
@@ -75,8 +75,7 @@ def tests(_: Options) -> None:
 
 def versions(_: Options) -> None:
     for python in VERSIONS:
-        provide(python)
-        programs = python_packages(ROOT / TESTS, TOOLS / python, python)
+        programs = python_packages(ROOT / TESTS, TOOLS / python, str(conda_environment(python) / "bin/python"))
         files = [f"{TESTS}/test_{name}.py" for name in TESTS_OF_VERSIONS]
         run(programs / "pytest", "-m", "not long", *files, cwd=ROOT, env={"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"})
 
