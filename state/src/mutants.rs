@@ -377,8 +377,6 @@ funk::declare_mutants! {
     PinnedBlocksCountAsFree = "pinned-blocks-count-as-free",
     /// A node that replays the log acts on a restore or a suspension that has ended (rule O9).
     ActsOnReplayedRecord = "acts-on-replayed-record",
-    /// The file gets format 2 before all nodes are upgraded (rule D7).
-    FormatRaisedEarly = "format-raised-early",
     /// A load does not wait for a commit of its row that this node has yet to apply (rule D10).
     LoadMissesOwnCommit = "load-misses-own-commit",
     /// The same for a scan (rule D10).

@@ -146,6 +146,10 @@ declare_mutants! {
     SnapshotAcknowledgedEarly = "snapshot-acknowledged-early",
     /// A snapshot is installed although the same leader's entries cover it (rule R3).
     OvertakenSnapshotInstalled = "overtaken-snapshot-installed",
+    /// Entities are served in a cluster whose version their node does not speak (rule V3).
+    ClaimsBeforeUpgrade = "claims-before-upgrade",
+    /// A node opens old data although nodes that are too old for it still run (rule V4).
+    StartsBesideOldNode = "starts-beside-old-node",
     /// A follower accepts a commit index from a later term than that of its leader (rule R5).
     CommitOfLaterTermAccepted = "commit-of-later-term-accepted",
     /// Voters change without a joint configuration if the old and new quorums intersect (rule M1).
@@ -222,8 +226,6 @@ declare_mutants! {
     RemovedBeforeLeaseExpiry = "removed-before-lease-expiry",
     /// A slow round trip counts until gossip happens to probe that node again (rule L7).
     SlowAnswersKept = "slow-answers-kept",
-    /// A proposal encodes its members as a delta although some node cannot decode that (rule V1).
-    ShortDeltaTooEarly = "short-delta-too-early",
     /// A call is aborted as soon as its owner announces that it has left, although the response is in flight (rule C7).
     GoodbyeEndsCalls = "goodbye-ends-calls",
     /// The same for a proposal, and the former leader that has appended it (rule C7).
@@ -390,8 +392,6 @@ declare_mutants! {
     TransferAcknowledgedFromMemory = "transfer-acknowledged-from-memory",
     /// A checkpoint is written before the log has its entries durably (rule D4).
     CheckpointBeforeLog = "checkpoint-before-log",
-    /// The entities move to their file while a node can still go back to an older release (rule D7).
-    MigratesBeforeUpgrade = "migrates-before-upgrade",
     /// A new member discards the entities that it has received when it restarts (rule D13).
     RestartDiscardsUpdate = "restart-discards-update",
     /// A leader keeps no log for a member that has not answered it (rule D14).

@@ -107,8 +107,11 @@ impl Cluster {
     /// Returns once the cluster has a version that this release speaks (rule V3), or the node has stopped. A node without a log does not wait.
     pub async fn await_spoken_version(&self) {
         let node = self.node();
-        let is_spoken =
-            || self.cluster_version() >= node.versions.oldest || node.raft.load().is_none();
+        let is_spoken = || {
+            self.cluster_version() >= node.versions.oldest
+                || node.raft.load().is_none()
+                || mutated(Mutant::ClaimsBeforeUpgrade)
+        };
         let mut changes = node.changes.subscribe();
         drop(changes.wait_for(|_| is_spoken() || node.is_stopped()).await);
     }

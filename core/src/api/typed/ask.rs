@@ -49,11 +49,6 @@ impl AskError {
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Call(error) if error.is_retryable())
     }
-
-    /// The same as [`is_retryable`](Self::is_retryable): see [`CallError::is_not_executed`].
-    pub fn is_not_executed(&self) -> bool {
-        self.is_retryable()
-    }
 }
 
 enum Sender {

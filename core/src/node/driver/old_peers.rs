@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use crate::api::builder::StartError;
 use crate::raft::Stores;
 use crate::runtime::Environment;
+use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::TransportError;
 use crate::types::ids::PeerAddr;
 use crate::types::settings::Settings;
@@ -37,13 +38,13 @@ pub(super) async fn check(
         is_too_old(&connected.await?.err()?).then_some(addr)
     });
     match join_all(probes).await.into_iter().flatten().next() {
-        Some(addr) => Err(StartError::Raft(format!(
+        Some(addr) if !mutated(Mutant::StartsBesideOldNode) => Err(StartError::Raft(format!(
             "the cluster has protocol version {version}, and the node at {addr} is too old for this release, which speaks {}. \
              The data directory is unchanged. To upgrade, {}",
             settings.versions,
             ways_to_upgrade()
         ))),
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 

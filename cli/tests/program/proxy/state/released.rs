@@ -21,6 +21,9 @@ const COLLECTIONS_OF_0335000A: &str = "collections-0335000a.tar.xz";
 /// The same files for the listed kind `order`, with the index `status`. The job `fulfil` of `7` has run the step `reserve`, and waits for
 /// the signal `payment`. `8` has a timer that repeats. The directories of the log store have the file `entities` in format 1.
 const STEPS_OF_41845201: &str = "steps-41845201.tar.xz";
+/// The directory `log/n1` of that cluster, after 0.1.4 has run it without n3, and has purged the entries that n3 needs. The entities are the
+/// same. The cluster still has protocol version 6, and the file has format 1.
+const AHEAD_OF_41845201: &str = "ahead-41845201.tar.xz";
 
 /// The flags for the program's paths. A route has a space, so it needs a file.
 fn handlers(scratch: &Scratch) -> String {
@@ -61,13 +64,17 @@ impl<'a> Opened<'a> {
 
     /// Starts three proxies on the directories in `folder`, at the addresses that their logs name. Further flags may follow `store`.
     pub(super) fn directories(scratch: &'a Scratch, folder: &str, store: &str) -> Self {
+        Self::some_directories(scratch, folder, store, &[0, 1, 2])
+    }
+
+    fn some_directories(scratch: &'a Scratch, folder: &str, store: &str, nodes: &[usize]) -> Self {
         let ports = FixedPorts::Released.claim();
         let fleet = released_fleet(scratch, folder).founders(0);
         let flags = format!("--state {store} {}", handlers(scratch));
         let start = |at| Puppet::start(scratch, &format!("{} {flags}", fleet.flags(at)));
         Self {
             _ports: Some(ports),
-            ..Self::of(scratch, (0..3).map(start).collect())
+            ..Self::of(scratch, nodes.iter().copied().map(start).collect())
         }
     }
 
@@ -303,6 +310,15 @@ fn the_steps_of_41845201_open_from_each_store() {
         fs::write(file, export.replace("3512d76fbe99de35", "fb8b94b75cc02269")).unwrap();
         Opened::directories(scratch, "postgres", &postgres.url()).check_steps();
     });
+}
+
+#[test]
+#[ignore = "a drill on the wall clock: .ci/run drills"]
+fn the_cluster_of_41845201_opens_although_its_quorum_needs_a_voter_that_lags() {
+    let (_heavy, scratch) = (heavy(), &unpacked(STEPS_OF_41845201, "lagging-41845201"));
+    fs::remove_dir_all(scratch.join("log/n1")).unwrap();
+    unpack(AHEAD_OF_41845201, scratch.path());
+    Opened::some_directories(scratch, "log", "log", &[0, 2]).check_steps();
 }
 
 #[test]
