@@ -4,6 +4,7 @@ import type { Server } from 'node:net';
 import { buffer } from 'node:stream/consumers';
 import { withCause } from './causes.js';
 import { watchHono } from './framework-errors.js';
+import { abortRequest } from './handlers.js';
 import { Registry, type AnyKind, type Responder } from './posted.js';
 import { endpointsOfServer, endpointsOfTable } from './routes.js';
 
@@ -63,7 +64,7 @@ export function attachFetch<Rest extends unknown[] = unknown[], Result = never>(
   app: FetchApp<Rest, Result> | ((request: Request, ...rest: Rest) => Result) = {},
 ): (request: Request, ...rest: Rest) => Promise<Response | Awaited<NoInfer<Result>>> {
   const inner = typeof app === 'function' ? { fetch: app } : app;
-  watchHono(inner);
+  watchHono(inner, abortRequest);
   const registry = new Registry(kinds, () => endpointsOfTable(inner.routes));
   return async (request, ...rest): Promise<Response | Awaited<Result>> => {
     const isReserved = request.url.endsWith(PATH) && new URL(request.url).pathname === PATH;

@@ -1,11 +1,12 @@
 // Compares stored JSON with what a program's own codec has made of it. A codec with a schema drops the fields that it does not know,
 // and fills in those that it misses. These are the rules J3 and J4 of docs/building/entity-types.md.
 import { isDeepStrictEqual } from 'node:util';
-import { json, text, type Codec } from './codecs.js';
-import { isMarkedNumber, markNumbers, unmarkNumbers, wouldRound } from './numbers.js';
+import { bytes, json, text, type Codec } from './codecs.js';
+import { isMarkedNumber, parseMarked, unmarkNumbers, wouldRound } from './numbers.js';
 import { isObject, step } from './paths.js';
-import type { Stored } from './protocol.js';
+import { isSame, type Stored } from './protocol.js';
 import { checkReadsBack } from './readback.js';
+import { structured } from './structured.js';
 
 type Tree = Record<string, unknown>;
 
@@ -27,6 +28,7 @@ interface Comparison {
   unknown: Dropped[];
 }
 
+const keepsAll = (codec: object) => codec === json || codec === text || codec === bytes || codec === structured;
 const isRecord = (value: unknown): value is Tree => isObject(value) && !Array.isArray(value);
 const own = (value: unknown, name: string): unknown => (isObject(value) && Object.hasOwn(value, name) ? (value as Tree)[name] : undefined);
 /** An assignment would treat `__proto__` differently. */
@@ -35,7 +37,7 @@ const define = (object: object, name: string, value: unknown, enumerable = true)
 /** `undefined` if it is not JSON. */
 function parse(stored: Stored): unknown {
   try {
-    return JSON.parse(markNumbers(text.decode(stored)));
+    return parseMarked(text.decode(stored)).value;
   } catch {
     return undefined;
   }
@@ -78,10 +80,9 @@ function differs(before: unknown, probed: unknown, after: unknown): boolean {
 
 /** `undefined` if the codec keeps everything, or does not store JSON. */
 function compare<T>(codec: Codec<T>, content: Stored, value: T): Comparison | undefined {
-  const stored = codec === json ? undefined : parse(content);
-  const written = stored === undefined ? undefined : rewrite(codec, () => value);
-  if (written === undefined || written === text.decode(content)) return undefined;
-  const known = parse(written);
+  const written = keepsAll(codec) ? undefined : rewrite(codec, () => value);
+  if (written === undefined || isSame(written, content)) return undefined;
+  const [stored, known] = [parse(content), parse(written)];
   const dropped = findDropped(stored, known, 'value', [], []);
   const reread = () => parse(rewrite(codec, () => codec.decode(print(stored))) ?? '');
   // One probe for each name, and not for each element of a list.
@@ -115,7 +116,7 @@ export function decodeOlder<T>(codec: Codec<T>, content: Stored): unknown {
   try {
     value = codec.decode(content);
   } catch (error) {
-    if (parse(content) === undefined) throw error;
+    if (keepsAll(codec) || parse(content) === undefined) throw error;
     return json.decode(content);
   }
   for (const { names, name, object } of compare(codec, content, value)?.unknown ?? []) {
@@ -160,7 +161,7 @@ function carry(stored: unknown, known: unknown, next: unknown, path: string, unk
 
 /** Returns `encoded`, which is that of `value`, with the fields of the `previous` content that the codec does not know. */
 export function keepUnknownFields<T>(codec: Codec<T>, previous: Stored, value: T, encoded: Stored): Stored {
-  const comparison = codec === json || parse(previous) === undefined ? undefined : compare(codec, previous, codec.decode(previous));
+  const comparison = keepsAll(codec) ? undefined : compare(codec, previous, codec.decode(previous));
   if (!comparison) return encoded;
   const unknown = new Map<unknown, string[]>();
   for (const { object, name } of comparison.unknown) unknown.set(object, [...(unknown.get(object) ?? []), name]);

@@ -3,17 +3,15 @@
 // No framework has a public hook for this, so test/frameworks.test.mjs checks each.
 import type { IncomingMessage } from 'node:http';
 
-/** The requests that have had such an error. */
-const failed = new WeakSet<object>();
-const watched = new WeakSet<object>();
-
-export const hasFailed = (request: object): boolean => failed.has(request);
-
+/** Gets the request that has had an error. */
+type OnError = (request: object) => void;
 type ErrorHandler = (this: unknown, error: unknown, context: never, ...rest: unknown[]) => unknown;
 
-function noting(handler: ErrorHandler, requestOf: (context: never) => object): ErrorHandler {
+const watched = new WeakSet<object>();
+
+function noting(handler: ErrorHandler, note: (context: never) => void): ErrorHandler {
   return function (error, context, ...rest) {
-    failed.add(requestOf(context));
+    note(context);
     return handler.call(this, error, context, ...rest);
   };
 }
@@ -21,7 +19,7 @@ function noting(handler: ErrorHandler, requestOf: (context: never) => object): E
 type Router = { stack?: object[] };
 
 /** Express passes each error to this method of its layers. Its name and that of the router differ in version 4. */
-export function watchExpress(request: IncomingMessage): void {
+export function watchExpress(request: IncomingMessage, onError: OnError): void {
   const { app } = request as { app?: { _router?: Router; router?: Router } };
   const layer = (app?._router ?? app?.router)?.stack?.[0];
   const prototype = layer && (Object.getPrototypeOf(layer) as Record<string, ErrorHandler | undefined>);
@@ -29,17 +27,17 @@ export function watchExpress(request: IncomingMessage): void {
   watched.add(prototype);
   for (const name of ['handleError', 'handle_error']) {
     const handler = prototype[name];
-    if (handler) prototype[name] = noting(handler, (failing: object) => failing);
+    if (handler) prototype[name] = noting(handler, onError);
   }
 }
 
 /** It also follows a later call of `onError`. */
-export function watchHono(app: object): void {
+export function watchHono(app: object, onError: OnError): void {
   let handler = Reflect.get(app, 'errorHandler') as ErrorHandler | undefined;
   if (typeof handler !== 'function' || !('onError' in app)) return;
   Object.defineProperty(app, 'errorHandler', {
     configurable: true,
-    get: () => handler && noting(handler, (context: { req: { raw: Request } }) => context.req.raw),
+    get: () => handler && noting(handler, (context: { req: { raw: Request } }) => onError(context.req.raw)),
     set: (next: ErrorHandler) => (handler = next),
   });
 }

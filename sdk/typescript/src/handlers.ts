@@ -6,7 +6,7 @@ import { cancelWith, cancelWithSignal } from './cancellation.js';
 import { DEFAULT_KIND, Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { contentTypeOf, FunkError, isForClient, PlatformError } from './error.js';
-import { hasFailed, hasFastifyFailed, watchExpress } from './framework-errors.js';
+import { hasFastifyFailed, watchExpress } from './framework-errors.js';
 import { Head, serverHead } from './head.js';
 import { isKey, isSpellingOf, NoncanonicalKey } from './keys.js';
 import { checkTokenByFile, ForeignRequest, requireOwnProxy, type Peer } from './own-proxy.js';
@@ -131,6 +131,9 @@ export async function runHandler<R>(session: Session, handler: () => R): Promise
   }
 }
 
+/** Discards the changes of a request, if it has opened its entity. */
+export const abortRequest = (request: object): void => void (request as Incoming)[SESSION]?.abort();
+
 function fail(response: ServerResponse, error: unknown): void {
   console.error(error);
   if (response.writableEnded) return;
@@ -151,8 +154,8 @@ export async function serveNode<T, R>(request: IncomingMessage, response: Server
     const admitting = admit(request);
     if (admitting) await admitting;
     const { session, entity } = open<T>(request, response, expected);
-    if (!reply) watchExpress(request);
-    session.hasFailed = () => (reply ? hasFastifyFailed(reply) : hasFailed(request));
+    if (reply) session.hasFailed = () => hasFastifyFailed(reply);
+    else watchExpress(request, abortRequest);
     return await runHandler(session, () => handler(entity));
   } catch (error) {
     if (!isClientMistake(error) || response.headersSent) throw error || new Error('the handler has thrown no error object');
@@ -195,7 +198,7 @@ export async function serveFetch<T, R extends Response>(request: Request, expect
     const admitting = admit(request);
     if (admitting) await admitting;
     const { session, entity, isFirst } = open<T>(request, undefined, expected);
-    if (isFirst || context) session.hasFailed = () => hasFailed(request) || context?.error !== undefined;
+    if (context) session.hasFailed = () => context.error !== undefined;
     return await runHandler(session, async () => {
       const response = await session.untilResponse(() => handler(entity));
       if (!response?.headers) throw new TypeError('the handler of withEntity() must return a Response, whose status decides about the changes');

@@ -18,9 +18,16 @@ function isExact(token: string): boolean {
   return /[.eE]/.test(token) && digits.length <= MAX_DOUBLE_DIGITS && Number.isFinite(number) && number !== 0;
 }
 
-/** Replaces each number that JavaScript would round by a string, which `unmarkNumbers` turns back. */
+/** Replaces each number that JavaScript would round by a string, which `unmarkNumbers` turns back. On other text than JSON it can be slow. */
 export function markNumbers(text: string): string {
   return SUSPECT.test(text) ? text.replace(STRING_OR_NUMBER, (token) => (token.startsWith('"') || isExact(token) ? token : `"${MARK}${token}"`)) : text;
+}
+
+/** Parses JSON with marked numbers. */
+export function parseMarked(text: string): { value: unknown; hasMarks: boolean } {
+  const value = JSON.parse(text) as unknown;
+  const marked = markNumbers(text);
+  return marked === text ? { value, hasMarks: false } : { value: JSON.parse(marked), hasMarks: true };
 }
 
 export const unmarkNumbers = (text: string): string => text.replace(MARKED, '$1');
@@ -31,12 +38,12 @@ export const wouldRound = (where: string) => new RangeError(`${where} has a numb
 
 /** Parses JSON. A number that JavaScript would round throws when it is used, so the rest stays readable. */
 export function parseGuarded(text: string): unknown {
-  const marked = markNumbers(text);
-  const root = { value: JSON.parse(marked) as unknown };
+  const { value, hasMarks } = parseMarked(text);
+  const root = { value };
   function refuse(): never {
     throw wouldRound('this part of the JSON');
   }
-  for (const pending: object[] = marked === text ? [] : [root]; pending.length > 0; ) {
+  for (const pending: object[] = hasMarks ? [root] : []; pending.length > 0; ) {
     const holder = pending.pop() as object;
     for (const [name, part] of Object.entries(holder)) {
       if (isMarkedNumber(part)) Object.defineProperty(holder, name, { get: refuse });

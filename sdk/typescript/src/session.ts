@@ -226,9 +226,15 @@ export class Session {
   replaceValue(encode: (stored: Stored | null) => Stored): Promise<void> | undefined {
     const transaction = this.#writeTarget();
     if (!transaction) return undefined;
-    if (transaction.cache.value !== undefined && transaction.updates.size === 0) return void this.setValue(encode(transaction.cache.value));
-    const { deletions } = transaction;
-    return this.update((stored) => (transaction.deletions === deletions ? this.setValue(encode(stored)) : undefined));
+    const { cache, replacements } = transaction;
+    const number = ++replacements.requested;
+    const apply = (stored: Stored | null) => {
+      // A later one may have overtaken the read.
+      if (number < replacements.applied) return;
+      replacements.applied = number;
+      this.setValue(encode(stored));
+    };
+    return cache.value === undefined ? this.update(apply) : void apply(cache.value);
   }
 
   setValue(value: Stored): void {
@@ -247,7 +253,7 @@ export class Session {
     if (!transaction) return;
     transaction.push([operation('DELETE', '')]);
     transaction.cache.value = null;
-    transaction.deletions++;
+    transaction.replacements.applied = ++transaction.replacements.requested;
     this.copies.noteDeletions('');
   }
 

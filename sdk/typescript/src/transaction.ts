@@ -14,8 +14,8 @@ export class Transaction {
   hasSentWrites = false;
   /** How often it has been committed or rolled back. */
   ends = 0;
-  /** How often it has deleted the entity. */
-  deletions = 0;
+  /** How many replacements of the value have been requested, and the number of the last that has taken effect. A deletion is one too. */
+  readonly replacements = { requested: 0, applied: 0 };
   /** Replaced at each end, so that a late reply cannot fill the next one's. `null`: the key has no value. */
   cache: { value?: Stored | null } = {};
   /** Updates that wait for the value. The transaction ends only after their writes. */

@@ -143,6 +143,7 @@ const errorRows = {
 forgivingHono.onError((error, c) => c.text('forgiven'));
 
 const others = express()
+  .get('/recovered/:key', thrower, (error, request, response, next) => next(), nodeHandler((counter, request, response) => work(counter, request.url).then(() => response.end())))
   .get('/error-rows', (request, response) => response.json(Object.keys(errorRows)))
   .get('/rows', (request, response) => response.json(Object.keys(rows)))
   .get('/calls', (request, response) => response.json(calls))

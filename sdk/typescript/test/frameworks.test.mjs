@@ -38,6 +38,11 @@ for (const row of await client.get('/error-rows')) {
   });
 }
 
+test('an error from which the program has recovered before its handler discards nothing', async () => {
+  await client.get('/recovered/recovered');
+  assert.deepEqual(await client.get('/stored/recovered'), [1, 1]);
+});
+
 test('a success that overtakes the handler fails', async () => {
   for (const row of ['impatient', 'impatient-unseen']) {
     await assert.rejects(client.get(`/${row}/${row}`), { status: 500 });

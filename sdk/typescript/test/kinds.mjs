@@ -57,6 +57,11 @@ async function collect(iterator, count) {
 let submits = 0;
 subscribe('http.client.request.start', ({ request }) => (submits += request.path.includes('/submit')));
 
+subscribe('http.client.request.start', ({ request }) => {
+  const [, key] = /\/wait\?key=(empty-\w+).*&timeout=[1-9]/.exec(request.path) ?? [];
+  if (key) events.push(`${key} waits`);
+});
+
 /** Readers of logs that a test advances one entry at a time, by their keys. */
 const readers = {};
 const outcome = (promise) => promise.catch((error) => [error.constructor.name, error.status]);
@@ -116,6 +121,9 @@ const keyless = {
       await cart.update((owner = 'ann') => owner);
       return cart.log('events').tail();
     });
+  },
+  async watchEmpty({ key, answer }) {
+    readers[key] = await carts.transaction(key, (cart) => cart.get().then(() => cart.log('events').tail({ recheck: answer === undefined ? undefined : () => answer })));
   },
   /** A minute passes after each entry. */
   async readSlowly({ key, answers }) {

@@ -189,6 +189,18 @@ test('the tail of a transaction reads only the entity that it has seen or create
   }
 });
 
+test('the reader of an empty key is authorised again when the key gets an entity', async () => {
+  for (const answer of [undefined, false, true]) {
+    const key = `empty-${answer}`;
+    await post('/keyless/watchEmpty', { key, answer });
+    const next = post('/keyless/advance', key);
+    // The proxy binds a reader at its first request.
+    await happens(`${key} waits`);
+    await post(`/cart/${key}/record`, 'a');
+    assert.deepEqual(await next, answer ? 'a' : ['LogEnded', 410]);
+  }
+});
+
 test('a tail ends unless its reader is authorised again', async () => {
   for (const entry of 'abcd') await post('/cart/rechecked/record', entry);
   assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked' }), ['a', 'LogEnded']);

@@ -57,7 +57,7 @@ export function revertedVersions() {
 
 export function schemas(): Kind<{ cents: number }> {
   const Account = z.object({ cents: z.number().default(0) });
-  const accounts = new Kind('account', { codec: { encode: json.encode, decode: (stored) => Account.parse(json.decode(stored)) } });
+  const accounts = new Kind<z.infer<typeof Account>>('account', { codec: { encode: json.encode, decode: (stored) => Account.parse(json.decode(stored)) } });
   return accounts;
 }
 

@@ -32,6 +32,14 @@ function release(name) {
     get: (entity) => entity.get(),
     set: (entity, value) => entity.set(value),
     setAndDelete: (entity, value) => void [entity.set(value), entity.delete()],
+    async setThrice(entity, values) {
+      entity.set(values[0]);
+      const first = entity.get();
+      entity.set(values[1]);
+      await first;
+      entity.set(values[2]);
+      return first;
+    },
     deposit,
     sendDeposit: (account, amount) => account.send(accounts, account.key, Deposit({ [field]: amount }), { after: 0.2 }),
     start: (entity, job) => entity.startJob(job, { attempts: 1 }),

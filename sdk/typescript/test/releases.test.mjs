@@ -30,7 +30,7 @@ test('a version rises in two releases, each of which can be rolled back', async 
   await finishJob(32);
   assert.deepEqual(await account('get'), { cents: 63 });
   // The proxy would refuse the previous version now.
-  await account('set', { cents: 64 });
+  assert.deepEqual(await account('setThrice', [{ cents: 1 }, { cents: 2 }, { cents: 64 }]), { cents: 1 });
   assert.deepEqual(await account('get'), { cents: 64 });
   await account('setAndDelete', { cents: 65 });
   assert.equal(await account('get'), null);
