@@ -8,8 +8,9 @@ from typing import Any
 
 from pydantic_core import PydanticSerializationError, to_json
 
-# A float holds every number with fewer digits.
-LONG_NUMBER = re.compile(rb"[0-9.]{16}")
+# A float holds every number with fewer characters.
+LONG_NUMBER = 16
+AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
 NUMBER = re.compile(rb"-?[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]{1,4})?")
 # Some languages print every float with so many digits, although fewer would do.
 FLOAT_DIGITS = 17
@@ -25,6 +26,11 @@ class Digits:
         return self.text
 
 
+def _may_have_long_number(data: bytes) -> bool:
+    """Every read asks this, and a regular expression takes much longer."""
+    return b"0" * LONG_NUMBER in data.translate(AS_ZEROS)
+
+
 def _as_float(number: Decimal) -> Decimal:
     return Decimal(repr(float(number)))
 
@@ -36,7 +42,7 @@ def _fits_float(number: Decimal) -> bool:
 
 
 def parse(data: bytes) -> Any:
-    if not LONG_NUMBER.search(data):
+    if not _may_have_long_number(data):
         return json.loads(data)
     return json.loads(data, parse_float=lambda text: float(text) if _fits_float(Decimal(text)) else Digits(text))
 
@@ -57,9 +63,9 @@ def serialize(data: Any) -> bytes:
 def long_numbers(data: bytes) -> list[Decimal]:
     """The numbers that a float would round."""
     texts: list[str] = []
-    if LONG_NUMBER.search(data):
+    if _may_have_long_number(data):
         json.loads(data, parse_int=texts.append, parse_float=texts.append)
-    return [number for text in texts if len(text) >= 16 and not _fits_float(number := Decimal(text))]
+    return [number for text in texts if len(text) >= LONG_NUMBER and not _fits_float(number := Decimal(text))]
 
 
 def has_rounded(numbers: list[Decimal], written: bytes) -> bool:
