@@ -66,12 +66,13 @@ impl Options {
     /// Rejects what [`Proxy::bind`] would, as far as that takes no network and writes no file.
     pub fn verify(self) -> Result<(), StartError> {
         self.front.verify()?;
-        if self.has_program() {
-            self.client.verify()?;
-            self.state.verify(self.client.host())?;
-        }
+        let has_program = self.has_program();
         let routing = Routing::new(self.routing, self.deadline, Reserved::new([""; 0]));
         let routing = routing.map_err(StartError::Setting)?;
+        if has_program {
+            self.client.verify()?;
+            self.state.verify(self.client.host(), &routing.routes)?;
+        }
         self.front.check_keys(&routing.routes)
     }
 }

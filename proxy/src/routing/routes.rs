@@ -172,6 +172,48 @@ impl Routes {
         })
     }
 
+    /// Rule E21: a route that has a key of its own shares its entities with other keys only if it names their kind.
+    pub(crate) fn check_kinds(&self) -> Result<(), String> {
+        let has_key = |key: &KeyIn| !matches!(key, KeyIn::None);
+        let default = ("--key".to_owned(), KindName::default(), true);
+        let mut sources = Vec::from_iter(has_key(&self.key).then_some(default));
+        for (at, route) in self.explicit.iter().enumerate() {
+            let outer = || {
+                self.explicit[at + 1..]
+                    .iter()
+                    .filter(|outer| outer.covers(route))
+            };
+            let inherited = outer().find_map(|outer| outer.key.as_ref());
+            let inherited = inherited.unwrap_or(&self.key);
+            let key = route.key.as_ref().unwrap_or(inherited);
+            let is_named = route.kind.is_some();
+            if has_key(key) && (is_named || format!("{key:?}") != format!("{inherited:?}")) {
+                let kind = route
+                    .kind
+                    .clone()
+                    .or_else(|| outer().find_map(|outer| outer.kind.clone()));
+                sources.push((
+                    format!("--route '{route}'"),
+                    kind.unwrap_or_default(),
+                    is_named,
+                ));
+            }
+        }
+        for (name, kind, _) in sources.iter().filter(|(.., is_named)| !is_named) {
+            if let Some((other, ..)) = sources
+                .iter()
+                .find(|(other, own, _)| other != name && own == kind)
+            {
+                let kind = kind.as_str();
+                return Err(format!(
+                    "{name} has no kind=, so equal keys would reach the same entity through it and through {other}. \
+                     Add a kind of its own, which starts empty, or kind={kind} to share the entities that it has now"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn keys(&self) -> impl Iterator<Item = &KeyIn> {
         self.explicit
             .iter()
@@ -305,6 +347,13 @@ impl Route {
         }
     }
 
+    /// Whether it matches each path that `inner` matches.
+    fn covers(&self, inner: &Self) -> bool {
+        let mut pairs = self.prefix.iter().zip(&inner.prefix);
+        self.prefix.len() <= inner.prefix.len()
+            && pairs.all(|(own, inner)| own == ANY || own == inner)
+    }
+
     /// Whether the prefixes are equal, or a path that matches one would be ambiguous for the other.
     fn conflicts_with(&self, other: &Self) -> bool {
         let pairs = || self.prefix.iter().zip(&other.prefix);
@@ -330,6 +379,41 @@ mod tests {
         let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
         let (key, deadline) = routes.find(&request).ok()?;
         Some(format!("{key:?} {deadline:?}"))
+    }
+
+    #[test]
+    fn e21_two_keys_share_a_kind_only_if_their_routes_name_it() {
+        for (key, texts, is_accepted) in [
+            ("none", "/users/{key}", true),
+            ("none", "/users/{key},/orders/{key}", false),
+            ("none", "/users/{key},/orders/{key} kind=order", true),
+            (
+                "none",
+                "/users/{key} kind=proxy,/me key=cookie:s kind=proxy",
+                true,
+            ),
+            (
+                "none",
+                "/users/{key} kind=user,/users/*/orders/{key}",
+                false,
+            ),
+            ("none", "/users/{key},/users/{key}/export deadline=9", true),
+            ("cookie:s", "/orders/{key}", false),
+            (
+                "cookie:s",
+                "/orders/{key} kind=proxy,/static key=none",
+                true,
+            ),
+            (
+                "path:1",
+                "/carts/{key} state=inline,/orders kind=order",
+                true,
+            ),
+        ] {
+            let routes = texts.split(',').map(|text| parse(text).unwrap()).collect();
+            let routes = Routes::new(routes, key::parse(key).ok(), Duration::ZERO).unwrap();
+            assert_eq!(routes.check_kinds().is_ok(), is_accepted, "{key}, {texts}");
+        }
     }
 
     #[test]

@@ -199,10 +199,11 @@ pub(crate) struct StateArgs {
 
 impl StateArgs {
     /// `host` is that of `--upstream`. A name is not looked up.
-    pub(crate) fn verify(&self, host: Option<&str>) -> Result<(), StartError> {
+    pub(crate) fn verify(&self, host: Option<&str>, routes: &Routes) -> Result<(), StartError> {
         let Some(store) = &self.state else {
             return Ok(());
         };
+        routes.check_kinds().map_err(StartError::Setting)?;
         drop(store.open()?);
         check_local(host.filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()))?;
         let file = self.state_url_file.as_ref();
@@ -271,6 +272,7 @@ impl State {
                 None,
             ));
         };
+        routes.check_kinds().map_err(StartError::Setting)?;
         let mut entities = store
             .open()?
             .await_restore(arguments.await_restore)

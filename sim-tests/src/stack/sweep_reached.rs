@@ -117,6 +117,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills with a node that is cut off from the store",
     "drills with a clock that is ahead",
     "drills in which receipts expire",
+    "drills in which calls are retried beyond the retention of receipts",
     "drills with a voter that is behind",
     "drills with a restore into a new cluster",
     "drills with a node that missed the end of a restore",

@@ -7,15 +7,15 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{Request, StatusCode, Version};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::any;
 use funk::Cluster;
 use funk::runtime::Environment;
 use funk_http::{EXECUTED, ShardLayer, Sharded, key};
 use funk_state::limits::READ_AHEAD_IDLE_TIMEOUT;
 use funk_state::store::StoreFaults;
-use funk_state::{Entities, Entity};
-use futures_util::{StreamExt, stream};
+use funk_state::{Entities, Entity, EntityClient};
+use futures_util::{FutureExt, StreamExt, stream};
 use http_body_util::BodyExt;
 use tower::ServiceExt;
 
@@ -259,6 +259,7 @@ fn e6_bodies_are_compared_however_they_arrive() {
     simulate(async {
         let world = World::with(counters).await;
         let long = "x".repeat(100_000);
+        let other = format!("{}y", &long[1..]);
         for (n, node) in serve(&world) {
             // The first attempt, and its repeats with their statuses. After 8 s a body counts as a stream.
             let cases: [(_, &[_]); 4] = [
@@ -272,7 +273,12 @@ fn e6_bodies_are_compared_however_they_arrive() {
                 ),
                 (
                     (&*long, 0),
-                    &[(&*long, 1_000, 200), (&long[1..], 0, 422), ("a", 0, 422)],
+                    &[
+                        (&*long, 1_000, 200),
+                        (&long[1..], 0, 422),
+                        (&*other, 0, 422),
+                        ("a", 0, 422),
+                    ],
                 ),
                 (("a", 8_000), &[("b", 0, 409), ("b", 8_000, 409)]),
             ];
@@ -296,7 +302,7 @@ fn e6_bodies_are_compared_however_they_arrive() {
 fn e13_a_response_is_replayed_only_to_its_caller() {
     simulate(async {
         let world = World::with(counters).await;
-        let names = ["authorization", "cookie", "x-api-key"];
+        let names = ["authorization", "cookie", "x-forwarded-user"];
         for ((node, name), value) in serve(&world).values().zip(names).zip(1..) {
             let from = |user| [("idempotency-key", name), (name, user)];
             assert_eq!(post(node, "/k/add", &from("ann"), "").await, ok(value));
@@ -454,6 +460,69 @@ fn e1_requests_through_all_nodes_take_turns_and_read_current_state() {
         assert_eq!(replies, Vec::from_iter((1..=9).map(ok)));
         for node in nodes.values() {
             assert_eq!(post(node, "/k/get", &[], "").await, ok(9));
+        }
+    });
+}
+
+#[test]
+fn e28_a_route_without_a_key_calls_once_for_its_idempotency_key_and_its_caller() {
+    simulate(async {
+        let world = World::with(counters).await;
+        let node = &world.nodes[&1];
+        let client = EntityClient::from(node.cluster.clone());
+        let pay = async move || {
+            let counter = client.ask("k", Run(vec![Step::Add])).await?;
+            Ok::<_, funk_state::Error>(counter.unwrap().value.to_string())
+        };
+        let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(1));
+        let routes = Router::new().route("/pay", any(pay));
+        let service = node.entities.behind(layer, routes);
+        let from = |key, user| {
+            post(
+                &service,
+                "/pay",
+                &[("idempotency-key", key), ("x-user", user)],
+                "",
+            )
+        };
+        for (key, value) in [("1", 1), ("1", 1), ("2", 2)] {
+            assert_eq!(from(key, "ann").await, ok(value));
+        }
+        assert_eq!(from("1", "bob").await.0, 422);
+        assert_eq!(world.get("k").await.value, 2);
+    });
+}
+
+#[test]
+fn e3_a_panic_or_an_error_discards_the_changes_although_middleware_redirects() {
+    async fn redirect(request: Request<Body>, next: axum::middleware::Next) -> Redirect {
+        _ = std::panic::AssertUnwindSafe(next.run(request))
+            .catch_unwind()
+            .await;
+        Redirect::to("/sorry")
+    }
+    async fn fail(mut counter: Entity<Counter>) -> Result<(), funk_state::Error> {
+        counter.value += 1;
+        counter
+            .ask(counter.key().clone(), Run(vec![]))
+            .await
+            .map(drop)
+    }
+    simulate(async {
+        let world = World::with(counters).await;
+        let node = &world.nodes[&world.owner("k")];
+        let routes = Router::new()
+            .route("/{key}/error", any(fail))
+            .route("/{key}/{action}", any(count))
+            .layer(axum::middleware::from_fn(redirect));
+        let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
+        let service = node.entities.behind(layer, routes);
+        for (action, status, value) in [("panic", 500, 0), ("error", 303, 0), ("add", 303, 1)] {
+            assert_eq!(
+                post(&service, &format!("/k/{action}"), &[], "").await.0,
+                status
+            );
+            assert_eq!(world.get("k").await.value, value, "{action}");
         }
     });
 }

@@ -41,7 +41,9 @@ fn a_small_idempotent_request_is_sent_again_when_its_connection_breaks(world: &W
 
     let mut request = post("/carts/bob/breaks", "text/plain", "apples");
     request.headers_mut().insert("idempotency-key", 1.into());
-    assert_eq!(world.ask(http, request).status(), 200);
+    // Without state, nothing has recorded the key.
+    assert_eq!(world.ask(http, request).status(), 502);
+    assert_eq!(world.programs[0].heard("POST /carts/bob").len(), 1);
 
     let response = world.ask(http, post("/carts/joe/breaks", "text/plain", "apples"));
     assert_eq!(response.status(), 502);

@@ -17,6 +17,9 @@ use crate::stack::world::{Failure, World};
 pub(super) const HEALTHY: &str = "healthy";
 pub(super) const HANGS: &str = "hangs";
 pub(super) const FAILS_THEN_HANGS: &str = "fails, then hangs";
+pub(super) const PAYS_AND_FAILS: &str = "pays, and fails";
+/// What that timer appends to its key to name the counters that it calls: with the same message in each run, and with another.
+pub(super) const PAYEES: [&str; 2] = [" same", " differing"];
 pub(super) const TIMER_DELAY: Duration = Duration::from_millis(300);
 const DEADLINE: Duration = Duration::from_secs(3);
 const FILLER: Map<String> = Map::new("filler");
@@ -26,6 +29,8 @@ const FILLER: Map<String> = Map::new("filler");
 pub(super) struct Timers {
     pub(super) has_healthy_fired: bool,
     pub(super) hanging: usize,
+    /// The keys whose paying timer has got its reply, since the drill has last cleared this.
+    pub(super) paid: BTreeSet<Bytes>,
     failed: BTreeSet<Bytes>,
 }
 
@@ -39,6 +44,9 @@ pub(super) enum Probe {
     SetTimer(String),
     /// Stores a row of so many bytes.
     Fill(usize),
+    /// Like `Add`, from this attempt of a timer.
+    AddInAttempt(u32),
+    CancelTimer(String),
 }
 
 impl Message for Probe {
@@ -54,8 +62,9 @@ pub(super) fn kind(shared: Shared) -> Kind<u64> {
 async fn handle(mut counter: Entity<u64>, probe: Probe) -> u64 {
     match probe {
         Probe::Read => {}
-        Probe::Add | Probe::AddOnce => *counter += 1,
+        Probe::Add | Probe::AddOnce | Probe::AddInAttempt(_) => *counter += 1,
         Probe::SetTimer(name) => counter.set_timer(&name, TIMER_DELAY),
+        Probe::CancelTimer(name) => _ = counter.cancel_timer(&name),
         Probe::Fill(bytes) => FILLER.put(&mut counter, "row", &"x".repeat(bytes)),
     }
     *counter
@@ -70,6 +79,16 @@ impl Drop for Hanging {
 }
 
 async fn fire(counter: Entity<u64>, name: String, shared: Shared) -> Result<(), BoxError> {
+    if name == PAYS_AND_FAILS {
+        let key = counter.key().clone();
+        let [same, differing] = PAYEES.map(|payee| [&key[..], payee.as_bytes()].concat());
+        counter.ask(same, Probe::Add).await?;
+        shared.lock().entities.probe_timers.paid.insert(key);
+        counter
+            .ask(differing, Probe::AddInAttempt(counter.attempt()))
+            .await?;
+        return Err("on purpose".into());
+    }
     {
         let timers = &mut shared.lock().entities.probe_timers;
         if name == HEALTHY {

@@ -1,11 +1,11 @@
-//! The drill in which the receipts of a whole run expire (rule E35).
+//! The drill in which the receipts of a whole run expire, while timers that have made calls keep failing (rules E35, E42 and E43).
 
 use std::time::Duration;
 
 use funk::ShardId;
 use funk_state::EntityClient;
 
-use super::probes::Probe;
+use super::probes::{PAYEES, PAYS_AND_FAILS, Probe};
 use crate::stack::world::{Failure, World};
 
 const RETENTION: Duration = Duration::from_secs(600);
@@ -22,6 +22,7 @@ impl World {
         let latest = self.plan.nodes.iter().map(|node| node.wall).max();
         let mut offset = latest.unwrap_or_default() + RETENTION / 4;
         self.step_clocks(offset, ADJUSTMENT)?;
+        self.probe_keys(self.payers(), Probe::SetTimer(PAYS_AND_FAILS.to_owned()))?;
         self.expect_counts("early", 1)?;
         offset += GAP;
         self.step_clocks(offset, ADJUSTMENT)?;
@@ -32,6 +33,14 @@ impl World {
         self.expect_counts("late", 1)?;
         self.expect_counts("early", 2)?;
         self.reach("drills in which receipts expire");
+
+        self.shared.lock().entities.probe_timers.paid.clear();
+        offset += RETENTION;
+        self.step_clocks(offset, ADJUSTMENT + SCAN_DELAY)?;
+        self.expect_one_payment()?;
+        self.probe_keys(self.payers(), Probe::CancelTimer(PAYS_AND_FAILS.to_owned()))?;
+        offset += 2 * RETENTION;
+        self.step_clocks(offset, ADJUSTMENT + SCAN_DELAY)?;
 
         self.step_clocks(offset + 2 * RETENTION, ADJUSTMENT + SCAN_DELAY)?;
         let shards = self.plan.shards;
@@ -51,6 +60,29 @@ impl World {
         self.expect("E35", left.flatten() == Some(0), || {
             format!("expired receipts take {left:?} bytes")
         })
+    }
+
+    /// In at most three shards.
+    fn payers(&self) -> Vec<String> {
+        let first = |shard| self.keys_of(shard, "payer").next();
+        (0..self.plan.shards.min(3)).filter_map(first).collect()
+    }
+
+    fn expect_one_payment(&mut self) -> Result<(), Failure> {
+        let payers = self.payers();
+        let retried = self.shared.lock().entities.probe_timers.paid.len();
+        self.expect("E42", retried == payers.len(), || {
+            format!("only {retried} timers have called again after the retention")
+        })?;
+        for (rule, payee) in ["E42", "E43"].into_iter().zip(PAYEES) {
+            let keys = payers.iter().map(|payer| format!("{payer}{payee}"));
+            let paid = self.probe_keys(keys.collect(), Probe::Read)?;
+            self.expect(rule, paid == vec![1; payers.len()], || {
+                format!("the calls of failing timers have taken effect {paid:?} times")
+            })?;
+        }
+        self.reach("drills in which calls are retried beyond the retention of receipts");
+        Ok(())
     }
 
     fn step_clocks(&mut self, offset: Duration, then: Duration) -> Result<(), Failure> {

@@ -36,9 +36,29 @@ fn e28_a_request_that_runs_again_on_the_next_owner_gets_the_replies_of_its_calls
     for reply in ["one", "two"] {
         takes_effect(&staying, call(&first, &wallet, "", "pay 10"), reply);
     }
+    let note = |time| format!(r#"{{"type": "Note", "data": {time}}}"#);
+    takes_effect(&staying, call(&first, &wallet, "", &note(1)), "noted");
+    // Rule E6b: neither request reaches the other program, although their responses are lost.
+    let committed = ["PUT", "DELETE"].map(|method| {
+        let request = format!("{method} /c/{order}");
+        let (client, handler) = (send(&staying.http, &request, "", b""), dying.next(&request));
+        handler.put(method).is(204, "");
+        handler.state("POST", "/commit").is(204, "");
+        (client, handler)
+    });
     dying.node.signal(Signal::KILL);
+    for (mut client, _) in committed {
+        client.read().is(409, "has taken effect");
+    }
     let mut second = staying.next(&post);
-    takes_effect(&staying, call(&second, &wallet, "", "pay 5"), "other");
+    call(&second, &wallet, "", &note(2))
+        .read()
+        .is(422, "this call differs");
+    takes_effect(
+        &staying,
+        call(&second, &wallet, "", r#"{"type": "Other"}"#),
+        "other",
+    );
     for reply in ["one", "two"] {
         call(&second, &wallet, "", "pay 10").read().is(200, reply);
     }
@@ -107,4 +127,39 @@ fn e28_a_call_that_reads_or_fails_runs_again_and_its_own_status_is_marked() {
         caller.respond(409, "");
         client.read().is(409, "");
     }
+}
+
+#[test]
+fn e28_a_route_without_a_key_calls_once_for_its_idempotency_key_and_its_caller() {
+    let scratch = Scratch::new("state-calls-route");
+    let file = scratch.join("url");
+    let proxy = Puppet::alone(&scratch, &format!("--state log --state-url-file {file}"));
+    proxy.store("w", "");
+    let url = std::fs::read_to_string(&file).unwrap() + "/call?kind=wallet&key=w";
+    let call = |cause: &str, body: &str| {
+        let headers = format!("funk-derive: true\r\nfunk-cause: {cause}\r\n");
+        send_to("POST", &url, &headers, body.as_bytes())
+    };
+    let begin = |user: &str| {
+        let (client, handler) = proxy.call("POST /pay", &format!("{KEY}X-User: {user}\r\n"));
+        let cause = handler.request.header("funk-cause").unwrap().to_owned();
+        (client, handler, cause)
+    };
+    let (mut client, handler, cause) = begin("ann");
+    for body in ["a", "b"] {
+        takes_effect(&proxy, call(&cause, body), body);
+    }
+    // The proxy does not repeat it by itself.
+    drop(handler);
+    client.read().is(502, "");
+
+    let (_client, _handler, cause) = begin("ann");
+    for body in ["b", "a"] {
+        call(&cause, body).read().is(200, body);
+    }
+    takes_effect(&proxy, call(&cause, "c"), "c");
+
+    let (_client, _handler, cause) = begin("bob");
+    call(&cause, "a").read().is(422, "same headers");
+    call("0-0", "a").read().is(410, "restarted");
 }

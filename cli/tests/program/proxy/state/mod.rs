@@ -155,7 +155,7 @@ fn a_cycle_and_a_hanging_timer_end_at_the_lock_timeout() {
         &[
             "sh",
             "-c",
-            "exec \"$@\" --route '/account key=cookie:session'",
+            "exec \"$@\" --route '/account key=cookie:session kind=proxy'",
             "sh",
         ],
         &format!("{ALONE} --state log --timer /fired --lock-timeout 3 --deadline 3600"),

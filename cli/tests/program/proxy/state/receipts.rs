@@ -10,7 +10,7 @@ use crate::common::{Scratch, free, until};
 fn a_response_is_replayed_only_to_its_caller_and_only_if_it_fits() {
     let scratch = Scratch::new("state-caller");
     for (flags, credential, ignored) in [
-        ("", "Authorization", "X-User"),
+        ("", "X-User", "X-Request-Id"),
         ("--credential-headers x-tenant,X-User", "X-User", "Cookie"),
     ] {
         let proxy = Puppet::alone(&scratch, &format!("--state log {flags}"));
@@ -142,5 +142,37 @@ fn a_chunked_body_is_compared_before_a_response_is_replayed() {
             body.len()
         ));
         client.read().is(status, "");
+    }
+}
+
+#[test]
+fn e13_a_long_body_is_compared_and_e3_a_failed_grpc_web_call_is_discarded() {
+    let scratch = Scratch::new("state-long");
+    let proxy = Puppet::alone(&scratch, "--state log");
+    let post = |last| {
+        let body = [&[b'x'; 100_000][..], &[last]].concat();
+        send(&proxy.http, "POST /c/long", KEY, &body)
+    };
+    let (mut client, mut handler) = (post(b'a'), proxy.next("POST /c/long"));
+    handler.put("a").is(204, "");
+    handler.respond(200, "stored");
+    client.read().is(200, "stored");
+    post(b'b').read().is(422, "different request");
+    post(b'a').read().is(200, "stored");
+
+    // The trailers `grpc-status:9` and `grpc-status:0`.
+    for (frame, stored) in [
+        ("gAAAAA1ncnBjLXN0YXR1czo5", 404),
+        ("gAAAAA1ncnBjLXN0YXR1czow", 200),
+    ] {
+        let (mut client, mut handler) = proxy.call("POST /c/web", "");
+        handler.put("").is(204, "");
+        let headers =
+            "Content-Type: application/grpc-web-text\r\nConnection: close\r\nContent-Length: 24";
+        handler
+            .peer
+            .write(&format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{frame}"));
+        client.read().is(200, frame);
+        proxy.value("web").is(stored, "");
     }
 }
