@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use funk_state::archive::{Archive, Event, Folder, Options};
+use funk_state::internal::archive::{Archive, Event, Folder, Options};
 use tokio::sync::watch;
 
 use super::nodes::{Count, Nodes};

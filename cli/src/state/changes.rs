@@ -27,7 +27,7 @@ pub(super) struct ChangesArgs {
     #[arg(long)]
     key: Option<String>,
     /// Where to begin: oldest, now, state (all present entities, then their changes), or after the `position` of a change
-    #[arg(long, visible_alias = "after", value_name = "START", default_value = "oldest", value_parser = start)]
+    #[arg(long, value_name = "START", default_value = "oldest", value_parser = start)]
     from: Start,
     /// Keep printing new changes, also through failures of the cluster
     #[arg(long, short)]

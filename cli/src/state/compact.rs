@@ -5,7 +5,7 @@ use std::time::Duration;
 use funk::NodeId;
 use funk::runtime::Environment;
 use funk_state::EntityClient;
-use funk_state::compaction::{Options, Report};
+use funk_state::internal::compaction::{Options, Report};
 use indicatif::HumanBytes;
 
 use super::changes::describe_retained;
@@ -85,7 +85,7 @@ pub(super) async fn run(
     let bar = super::progress(None, "{spinner} {msg}");
     let environment = Environment::current();
     let progress = |step: &str| bar.set_message(step.to_owned());
-    let mut compaction = Box::pin(entities.compact_with(options, progress));
+    let mut compaction = Box::pin(entities.compact(options, progress));
     let report = loop {
         match environment
             .timeout(PROGRESS_INTERVAL, &mut compaction)

@@ -1,6 +1,7 @@
 //! `funk state timers` and `messages`: the background work that waits or keeps failing.
 
-use funk_state::{Error, FailingMessage, FailingTimer, WaitingMessages};
+use funk_state::Error;
+use funk_state::internal::{FailingMessage, FailingTimer, WaitingMessages};
 
 use super::kind_and_key;
 use super::shards::Item;

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use funk_state::import::{ImportError, Options, Phase, Progress, Refusal, RefusedKey, Summary};
+use funk_state::internal::import::{
+    ImportError, Options, Phase, Progress, Refusal, RefusedKey, Summary,
+};
 
 use super::shards::Shards;
 use crate::failure::Failure;

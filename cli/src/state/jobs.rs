@@ -1,7 +1,8 @@
 //! The lines of `funk state jobs`.
 
 use funk::runtime::Environment;
-use funk_state::{Exported, FailedJob, JobStatus, LimitedStep, UnreadSignals};
+use funk_state::internal::{FailedJob, UnreadSignals};
+use funk_state::{Exported, JobStatus, LimitedStep};
 use serde::Serialize;
 
 use super::job_selection::State;

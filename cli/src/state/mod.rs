@@ -185,7 +185,7 @@ enum Command {
         /// The key of that entity
         key: Option<String>,
         /// Print each receiver with the number of its waiting and delayed messages instead
-        #[arg(long, visible_alias = "all")]
+        #[arg(long)]
         waiting: bool,
         /// Print the messages that handlers have rejected instead, of all entities or of one
         #[arg(long, conflicts_with = "waiting")]

@@ -1,6 +1,7 @@
 //! `funk state messages --rejected`, `resend` and `discard --rejected`.
 
-use funk_state::{EntityClient, RejectedMessage};
+use funk_state::EntityClient;
+use funk_state::internal::RejectedMessage;
 use futures_util::TryStreamExt;
 
 use super::kind_and_key;

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use funk::Client;
-use funk_state::{Activity, EntityClient, Top};
+use funk_state::EntityClient;
+use funk_state::internal::{Activity, Top};
 use futures_util::future::select_ok;
 use indicatif::HumanBytes;
 

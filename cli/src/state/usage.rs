@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use funk::ShardId;
-use funk_state::{EntityClient, KeyUsage, Space, Usage};
+use funk_state::EntityClient;
+use funk_state::internal::{KeyUsage, Space, Usage};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::HumanBytes;
 use serde::Serialize;

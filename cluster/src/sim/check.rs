@@ -153,15 +153,10 @@ impl Check {
         self
     }
 
-    /// Sets whether seeds aim faults at the moments of handlers, beside the random ones: yes by default.
+    /// For the test that compares aimed faults with random ones.
+    #[doc(hidden)]
     pub fn aim_faults(mut self, aims: bool) -> Self {
         self.runner = self.runner.aim_faults(aims);
-        self
-    }
-
-    /// Sets whether some seeds have wrong clocks, and slow or full disks: yes by default.
-    pub fn vary_machines(mut self, varies: bool) -> Self {
-        self.runner = self.runner.vary_machines(varies);
         self
     }
 

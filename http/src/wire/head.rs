@@ -15,7 +15,7 @@ use crate::message::body::{Body, Buffered};
 
 /// First byte of either. Another layout gets another number.
 const LAYOUT: u8 = 1;
-/// The same layout, for a request that [`HasKind`]. An earlier release would store its changes under another kind.
+/// The same layout, for a request that [`HasKind`].
 const LAYOUT_WITH_KIND: u8 = 2;
 /// Headers that the layer adds to a response: owner, shard and token.
 const SIGNED: usize = 3;

@@ -12,7 +12,7 @@ use http::request::Parts;
 
 use crate::headers::KIND;
 
-/// No kind has this name, so an owner of an earlier release rejects the request instead of giving it an entity (rule E21).
+/// No kind has this name, so the request cannot get an entity (rule E21).
 const NO_KIND: &str = "?";
 const PREFIX: &str = "funk.keyless.";
 
@@ -29,7 +29,7 @@ impl Placeholders {
     }
 }
 
-/// The key is checked too, because a proxy of an earlier release lets a client send the header.
+/// The key is checked too, so that the header alone marks no request.
 pub(crate) fn is_marked(head: &Parts, shard: &Shard) -> bool {
     shard.key().starts_with(PREFIX.as_bytes())
         && head.headers.get(KIND).is_some_and(|kind| kind == NO_KIND)

@@ -245,7 +245,7 @@ impl Routed {
             &self.cluster,
         );
         let key = ids.key();
-        // The owner does this too, unless it is of an earlier release.
+        // The owner reads some reserved headers before it filters, so a client's must not reach it.
         routing.filter.apply(&mut head.headers);
         if key.is_some() {
             routing.routes.announce_kind(head);

@@ -1,6 +1,6 @@
 //! Keeps the trace context of a request with the timers, messages and jobs that it causes.
 //!
-//! Entities of the kind `proxy` have none, because earlier releases serve them too.
+//! Entities of the kind `proxy` have none.
 
 use bytes::Bytes;
 use funk_state::internal::blob::{Blob, BlobRef, KindName};

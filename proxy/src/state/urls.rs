@@ -24,8 +24,7 @@ use crate::files::Files;
 
 /// Request header: proves to the program that the request is from its proxy.
 pub(super) const PROXY_TOKEN: HeaderName = HeaderName::from_static("funk-token");
-/// Begins each token. An earlier release passes on a client's headers, so the SDKs could not trust one that named the version. The
-/// released SDKs for Python and TypeScript together accept no other path than 32 hexadecimal digits.
+/// Begins each token. The SDKs of 0.1.4 learn the protocol's version from it, and accept no other path than 32 hexadecimal digits.
 const VERSION: u128 = 0xf000_0002;
 const RANDOM_BITS: u32 = 96;
 /// Connections that may wait to be accepted, if the system allows as many. All sockets of a room may save at once.

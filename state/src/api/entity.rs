@@ -150,7 +150,7 @@ impl<T: EntityState> Entity<T> {
     ///
     /// If the timer already repeats in this way, nothing changes. So every request may call this without postponing it.
     ///
-    /// The request fails when its handler returns if a [limit](crate::limits) is exceeded, or a node runs a release without such timers.
+    /// The request fails when its handler returns if a [limit](crate::limits) is exceeded.
     pub fn set_repeating_timer(&mut self, name: &str, repeat: Repeat) {
         self.writer().repeat_timer(name, &repeat.0);
     }
@@ -335,7 +335,7 @@ impl<T: EntityState> Entity<T> {
     ///
     /// # Errors
     ///
-    /// If the value cannot be stored as JSON, a limit is exceeded, the store is unavailable, or some node runs a release without steps.
+    /// If the value cannot be stored as JSON, a limit is exceeded, or the store is unavailable.
     pub async fn signal_job<V: Serialize + DeserializeOwned>(
         &mut self,
         job: &str,

@@ -101,7 +101,7 @@ pub(crate) struct ControlRecord {
     pub(crate) mode: Mode,
     /// How often each running import has renewed its pause of the timers.
     pub(crate) pauses: BTreeMap<u64, u64>,
-    /// It has a row of its own, because earlier releases compare the record with their own encoding of it.
+    /// It has a row of its own, because 0.1.4 compares the record with their own encoding of it.
     #[serde(skip)]
     pub(crate) feed: Option<Setting>,
 }

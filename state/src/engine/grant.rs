@@ -69,7 +69,7 @@ impl Life {
 pub(crate) struct Grant {
     /// The id of the followed log, if that existed.
     log: Option<CollectionId>,
-    /// `None` if the owner runs an earlier release, which reports no deletions.
+    /// `None` for a response that was recorded without a grant.
     seen: Option<Seen>,
     /// Whether the entity did not exist. The grant then lasts until one is created.
     is_vacant: bool,

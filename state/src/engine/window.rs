@@ -16,7 +16,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 #[derive(Default)]
 pub(crate) struct Window {
     log: Option<Collection>,
-    /// `None` if the owner runs an earlier release.
+    /// `None` until the owner has reported it, which it does only to nodes.
     pub(crate) life: Option<Life>,
     entries: BTreeMap<u64, Bytes>,
     /// The indexes of `entries`, oldest fetch first.

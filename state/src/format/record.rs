@@ -33,7 +33,7 @@ pub(crate) const PROXY_KIND: &str = "proxy";
 /// Whether this process is a proxy whose keys may be credentials, such as session cookies.
 pub(crate) static ARE_KEYS_SECRET: AtomicBool = AtomicBool::new(false);
 const FORMAT: u8 = 1;
-/// After a record of format 1: its [`Head`] follows. Earlier releases reject a record that continues, so they cannot damage it.
+/// After a record of format 1: its [`Head`] follows.
 const WITH_HEAD: u8 = 1;
 /// The same for a record that has only its state. The rest has a key of its own.
 const SPLIT: u8 = 2;
@@ -214,7 +214,7 @@ impl Timer {
 pub(crate) struct Content {
     pub(crate) state: Option<State>,
     pub(crate) timers: BTreeMap<String, Timer>,
-    /// Never empty. Encoded apart, because earlier releases do not have it.
+    /// Never empty. Encoded apart, because the first form of a record lacks it.
     #[serde(skip)]
     pub(crate) head: Option<Arc<Head>>,
 }

@@ -313,7 +313,7 @@ pub(crate) struct Progress {
     /// The step in which the last attempt has failed.
     pub(crate) step: Option<String>,
     pub(crate) error: Option<String>,
-    /// Whether the job has failed for good because a policy has run out. It is a further byte 1, which earlier releases ignore.
+    /// Whether the job has failed for good because a policy has run out. It is a further byte 1, which older rows lack.
     #[serde(skip)]
     pub(crate) is_exhausted: bool,
 }

@@ -32,7 +32,7 @@ pub(crate) const MAX_AGE: HeaderName = HeaderName::from_static("funk-follow-max-
 const STAMP: HeaderName = HeaderName::from_static("funk-follow-stamp");
 /// The owner's [`Time`] at which the program began to handle the request. It does not leave the owner.
 const BEGUN_AT: HeaderName = HeaderName::from_static("funk-follow-begun");
-/// No kind has this name, so a node of an earlier release, which would ignore a stream's limits, ends it at once.
+/// No kind has this name, so a node of 0.1.4, which would ignore a stream's limits, ends it at once.
 const NO_KIND: HeaderValue = HeaderValue::from_static("?");
 
 /// Part of recorded responses, and sent between nodes. Encoded by position: append only.
@@ -56,7 +56,7 @@ impl Stamp {
         headers.insert(STAMP, text.try_into().expect("Base64 is valid in a header"));
     }
 
-    /// `None` if the response is from an earlier release.
+    /// `None` if the response was recorded without one.
     pub(crate) fn take(headers: &mut HeaderMap) -> Option<Self> {
         let bytes = BASE64_STANDARD.decode(headers.remove(STAMP)?).ok();
         let stamp = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok());

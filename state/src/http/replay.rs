@@ -23,7 +23,7 @@ pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 type Recorded<'a> = (u16, Fields<'a>, &'a [u8], Option<Fields<'a>>);
 type Fields<'a> = Vec<(&'a str, &'a [u8])>;
 
-/// Digests of request headers. Part of the stored format: it follows [`Recorded`], where earlier releases ignore it.
+/// Digests of request headers. Part of the stored format: it follows [`Recorded`], except in older receipts.
 #[derive(Serialize, Deserialize)]
 struct Binding {
     credentials: [u8; 32],

@@ -68,6 +68,7 @@ pub struct CompactedNode {
     pub error: Option<String>,
 }
 
+#[doc(hidden)]
 impl EntityClient {
     /// Compacts the files of one node after the other, while the cluster serves. They then hold nothing that was deleted before the
     /// call, except for what the report names.
@@ -77,16 +78,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the entities are not in the log store, or that is unavailable. The failure of one node is in [`CompactedNode::error`].
-    pub async fn compact(&self, progress: impl FnMut(&str)) -> Result<Report, Error> {
-        self.compact_with(Options::default(), progress).await
-    }
-
-    /// [`compact`](Self::compact), with options.
-    ///
-    /// # Errors
-    ///
-    /// Those of `compact`.
-    pub async fn compact_with(
+    pub async fn compact(
         &self,
         options: Options,
         mut progress: impl FnMut(&str),

@@ -414,7 +414,7 @@ impl EntityClient {
     /// Replaces an entity, or adds a [part](Exported::part) to it: import its lines one after another. An [empty](Exported::is_empty) line
     /// deletes it, even if the program no longer has its kind. Its jobs start again.
     ///
-    /// Waiting messages stay, and those of a line are added once within ten minutes. [`import_file`](Self::import_file) replaces them.
+    /// Waiting messages stay, and those of a line are added once within ten minutes. `funk state import` replaces them.
     ///
     /// # Errors
     ///
@@ -460,6 +460,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn failing_timers(&self, shard: ShardId) -> Result<Vec<FailingTimer>, Error> {
         let (mut timers, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(after) = next {
@@ -494,6 +495,7 @@ impl EntityClient {
     }
 
     /// The same without the parts.
+    #[doc(hidden)]
     pub fn list(&self, shard: ShardId) -> impl Stream<Item = Result<Exported, Error>> + Send + '_ {
         self.lines(shard, false)
     }

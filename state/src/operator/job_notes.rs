@@ -77,6 +77,7 @@ impl UnreadSignals {
 }
 
 /// These need an operator's certificate too.
+#[doc(hidden)]
 impl EntityClient {
     /// Lists the jobs that are kept, in the order of their names, kinds and keys.
     ///

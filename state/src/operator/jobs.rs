@@ -82,6 +82,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn jobs(&self, shard: ShardId) -> Result<Vec<JobStatus>, Error> {
         let prefixes = [KeyType::Job, KeyType::Waiting].map(|key_type| vec![key_type as u8].into());
         self.list_jobs(Address::Shard(shard), prefixes).await
@@ -92,6 +93,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// As for [`jobs`](Self::jobs).
+    #[doc(hidden)]
     pub async fn jobs_by_wait(
         &self,
         shard: ShardId,
@@ -125,7 +127,7 @@ impl EntityClient {
 
     /// Starts the next attempt of a job at once, with the number 1, and ends one that is running. Returns whether there is such a job.
     ///
-    /// Its steps and signals stay, so a job that waits continues to wait. A job that is [kept](Self::failed_jobs) is resumed.
+    /// Its steps and signals stay, so a job that waits continues to wait. A job that is kept after its failure is resumed.
     ///
     /// # Errors
     ///

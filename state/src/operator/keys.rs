@@ -16,6 +16,7 @@ use crate::wire::{Inspect, Page};
 const SHARDS_IN_FLIGHT: usize = 32;
 
 /// These need an operator's certificate too.
+#[doc(hidden)]
 impl EntityClient {
     /// Like [`list`](Self::list), for one kind or all, but transfers no contents. A line has only its kind, its key, and an `error` if
     /// its record is corrupt.

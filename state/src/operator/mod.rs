@@ -17,6 +17,5 @@ pub(crate) mod repeats;
 mod steps;
 pub(crate) mod top;
 pub(crate) mod usage;
-#[doc(hidden)]
 pub mod views;
 pub(crate) mod waiting;

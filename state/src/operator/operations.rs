@@ -28,7 +28,7 @@ const PAUSE_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Operations on all entities, as `funk state` offers them. `docs/operating/backups.md` describes them.
 ///
 /// Each may be cancelled and repeated. They fail with [`ErrorKind::Invalid`] without an operator's certificate,
-/// and (except for [`use_store`](Self::use_store)) on a custom store. After any other error, repeat them.
+/// and on a custom store. After any other error, repeat them.
 impl EntityClient {
     /// Suspends all changes, timers included, until [`resume`](Self::resume) or a restore. Once it has returned, the store does not change.
     ///
@@ -43,17 +43,19 @@ impl EntityClient {
     }
 
     /// Makes the store that the nodes were started with the cluster's, whatever it holds. The former store is left as it is.
+    #[doc(hidden)]
     pub async fn use_store(&self) -> Result<(), Error> {
         self.order(Operation::UseStore).await?;
         // Discards records of the former store that have moved with a shard meanwhile.
         self.order(Operation::UseStore).await.map(drop)
     }
 
-    /// Runs `work` while no timer fires. If this program dies, or `work` blocks its thread, the timers resume after 20 s.
+    /// For tests: runs `work` in a pause like that of an import. If this program dies, or `work` blocks its thread, the timers resume after 20 s.
     ///
     /// # Errors
     ///
     /// If the timers cannot be paused, in which case `work` is not started, or if the pause has expired, which cancels it.
+    #[doc(hidden)]
     pub async fn with_timers_paused<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         self.paused(false, work).await
     }

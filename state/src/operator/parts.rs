@@ -20,7 +20,7 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::position::Position;
 use crate::wire::{Call, Import, Inspect};
 
-/// Begins the id of a receiver's first message if it has no entity. Earlier releases would reject a new field or an empty line.
+/// Begins the id of a receiver's first message if it has no entity. It is part of the format of exports.
 const NO_ENTITY_PREFIX: &str = "new-";
 
 /// Some rows of a map or a log, or some messages that wait for an entity.
@@ -358,6 +358,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn failing_messages(&self, shard: ShardId) -> Result<Vec<FailingMessage>, Error> {
         let inboxes = self.inboxes(
             Address::Shard(shard),
@@ -399,6 +400,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn retry_message(&self, kind: &str, key: impl Into<Bytes>) -> Result<bool, Error> {
         self.inspect(&Address::Key(key.into()), Inspect::Retry(kind.to_owned()))
             .await
@@ -409,6 +411,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn discard_message(
         &self,
         kind: &str,

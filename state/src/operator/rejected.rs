@@ -59,6 +59,7 @@ impl RejectedMessage {
 }
 
 /// These need an operator's certificate too.
+#[doc(hidden)]
 impl EntityClient {
     /// Reads the messages that the entities of a shard have rejected. It visits each entity.
     pub fn rejected_messages(

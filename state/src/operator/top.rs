@@ -59,6 +59,7 @@ pub struct KeyActivity {
     pub activity: Activity,
 }
 
+#[doc(hidden)]
 impl EntityClient {
     /// The entities that were among the `count` highest of any [measure](Activity) in the last minute. At most [`MAX_TOP_KEYS`] is used.
     ///

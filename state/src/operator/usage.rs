@@ -156,6 +156,7 @@ impl Tally {
     }
 }
 
+#[doc(hidden)]
 impl EntityClient {
     /// Measures a shard. It reads all rows, as an export does, and is no snapshot of a shard that is being changed.
     ///

@@ -41,6 +41,7 @@ fn keys(key_type: KeyType, receiver: Option<&RecordKey>) -> Range<Bytes> {
 }
 
 /// These need an operator's certificate too.
+#[doc(hidden)]
 impl EntityClient {
     /// Counts the messages that wait in a shard, by receiver. It is no snapshot of a shard whose messages are being handled.
     ///

@@ -27,7 +27,7 @@ pub(crate) struct BackupSize {
     pub(crate) rows: u64,
     /// Of the keys and values.
     pub(crate) bytes: u64,
-    /// The most that the rows take in a file of format 2. An operator's program of release 0.1.2 does not say.
+    /// The most that the rows take in a file of format 2. It is always set.
     pub(crate) file_bytes: Option<u64>,
 }
 

@@ -6,7 +6,7 @@ use funk::limits::MAX_SHARDS;
 
 use super::{Change, Fence, Pending};
 
-/// Holds the control record and the nodes' leases. No cluster has this shard, so older releases never read it.
+/// Holds the control record and the nodes' leases. No cluster has this shard.
 pub(crate) const SHARD: ShardId = ShardId(MAX_SHARDS);
 /// The key of the control record. Leases have longer keys with this prefix.
 pub(crate) const KEY: Bytes = Bytes::from_static(b"\xff");

@@ -18,7 +18,7 @@ mod table;
 
 use bytes::Bytes;
 use funk::ShardId;
-pub use funk::transport::BoxFuture;
+use funk::transport::BoxFuture;
 
 use crate::format::keys::ARRIVAL;
 pub use batch::{Batch, Change, Fence};

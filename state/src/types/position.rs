@@ -19,7 +19,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// Precedes the first entry of a log that does not exist yet. Earlier releases report a gap for it.
+    /// Precedes the first entry of a log that does not exist yet.
     pub(crate) const UNBORN: Self = Self {
         log: CollectionId(0),
         index: u64::MAX,

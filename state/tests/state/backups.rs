@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::Cursor;
 
 use funk::ShardId;
-use funk_state::backup::{BackupError, IfNotEmpty, Summary};
+use funk_state::backup::{Afterwards, BackupError, IfNotEmpty, Summary};
 use funk_state::store::{SimulatedStore, StoreFaults};
 use futures_util::future::{join, join_all};
 
@@ -42,7 +42,7 @@ impl World {
         existing: IfNotEmpty,
     ) -> Result<Summary, BackupError> {
         self.client
-            .restore(Cursor::new(file), existing, |_| {})
+            .restore(Cursor::new(file), existing, Afterwards::Serve, |_| {})
             .await
     }
 
@@ -190,7 +190,7 @@ fn o6_a_restore_takes_effect_whole_or_not_at_all() {
             tokio::select! {
                 biased;
                 () = midway.notified() => {}
-                result = world.client.restore(Cursor::new(&file), IfNotEmpty::Replace, progress) => panic!("{result:?}"),
+                result = world.client.restore(Cursor::new(&file), IfNotEmpty::Replace, Afterwards::Serve, progress) => panic!("{result:?}"),
             }
             world.rejects("0", "being restored").await;
             world.restart().await;

@@ -82,11 +82,19 @@ fn d18_after_a_compaction_no_file_holds_a_deleted_entity() {
         for key in 0..40 {
             world.run(&key.to_string(), &[Delete]).await;
         }
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         assert_eq!(report.remaining.len(), 40, "their receipts are named");
         assert!(!report.is_complete());
         sleep(120_000).await;
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         assert!(
             report.is_complete() && report.nodes.len() == 3,
             "{report:?}"
@@ -104,7 +112,11 @@ fn d18_a_compaction_names_the_node_that_is_down_and_compacts_the_others() {
         let mut world = with_snapshots_every(10_000).await;
         add_to_all(&world).await;
         world.stop(2).await;
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         let failed = Vec::from_iter(report.nodes.iter().map(|node| node.error.is_some()));
         assert_eq!(failed, [false, true, false], "{report:?}");
         assert!(holds_padding(&world, 1));
@@ -121,7 +133,11 @@ fn d18_a_compaction_names_a_node_that_has_left_gracefully() {
         add_to_all(&world).await;
         world.nodes.remove(&2).unwrap().cluster.leave().await;
         sleep(1_000).await;
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         let failed = Vec::from_iter(report.nodes.iter().map(|node| node.error.is_some()));
         assert_eq!(failed, [false, true, false], "{report:?}");
         assert!(!report.is_complete());
@@ -140,13 +156,26 @@ fn d18_a_compaction_names_a_former_member_until_it_is_forgotten() {
         // Gossip forgets it.
         world.stop_all().await;
         world.start_all().await;
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         let (member, former) = (&report.nodes[0].node, report.nodes.last().unwrap());
         assert!(former.error.is_some(), "{report:?}");
         let refused = world.client.forget_node(member).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Invalid);
         assert!(world.client.forget_node(&former.node).await.unwrap());
-        assert_eq!(world.client.compact(|_| {}).await.unwrap().nodes.len(), 3);
+        assert_eq!(
+            world
+                .client
+                .compact(Default::default(), |_| {})
+                .await
+                .unwrap()
+                .nodes
+                .len(),
+            3
+        );
     });
 }
 
@@ -159,18 +188,30 @@ fn d15_blocks_that_the_file_system_may_pin_are_no_room_for_a_restore_or_a_compac
         }
         let backup = world.back_up().await;
         // This puts the rows into the files.
-        world.client.compact(|_| {}).await.unwrap();
+        world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         // The reserve is 16 MiB, and the floor half of that.
         world.disks[&2].leave_free(19 * MIB);
         world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
-        world.client.compact(|_| {}).await.unwrap();
+        world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
 
         world.disks[&2].pretend_to_pin_extents();
         world.disks[&2].leave_free(19 * MIB);
         let error = world.restore(&backup, IfNotEmpty::Replace).await;
         assert!(format!("{error:?}").contains("on n2 "), "{error:?}");
         world.disks[&2].leave_free(11 * MIB);
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         let error = report.nodes[1].error.as_ref().unwrap();
         assert!(error.contains("room for a copy"), "{error}");
     });
@@ -186,7 +227,11 @@ fn d18_a_compaction_names_a_node_that_waits_for_room_instead_of_waiting_with_it(
         disk.leave_free(MIB);
         world.start(4).await;
         await_reason(&world, 4, "store-transfer").await;
-        let report = world.client.compact(|_| {}).await.unwrap();
+        let report = world
+            .client
+            .compact(Default::default(), |_| {})
+            .await
+            .unwrap();
         let error = report.nodes[3].error.as_ref().unwrap();
         assert!(error.contains("waiting for room"), "{error}");
         world.disks[&4].mend();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use funk::typed::Message;
-use funk_state::backup::IfNotEmpty;
+use funk_state::backup::{Afterwards, IfNotEmpty};
 use funk_state::store::{SimulatedStore, StoreFaults};
 use funk_state::{
     Entities, EntitiesBuilder, Entity, EntityClient, Error, ErrorKind, Index, IndexState, Kind,
@@ -388,7 +388,12 @@ fn indexes_follow_a_restore_and_an_import() {
         world.tell("a", set("later", 1)).await;
         world.tell("b", set("later", 1)).await;
         client
-            .restore(Cursor::new(file), IfNotEmpty::Replace, drop)
+            .restore(
+                Cursor::new(file),
+                IfNotEmpty::Replace,
+                Afterwards::Serve,
+                drop,
+            )
             .await
             .unwrap();
         world.tell("c", set("saved", 1)).await;
@@ -413,9 +418,12 @@ fn a_backup_with_indexes_is_restored_over_a_catalog() {
     simulate(async {
         let world = World::with(|| program(2)).await;
         assert_eq!(keys(world.client.find(TAGS)).await, "");
-        let restored = world
-            .client
-            .restore(Cursor::new(&file), IfNotEmpty::Fail, drop);
+        let restored = world.client.restore(
+            Cursor::new(&file),
+            IfNotEmpty::Fail,
+            Afterwards::Serve,
+            drop,
+        );
         restored.await.unwrap();
         assert_eq!(keys(world.client.find(TAGS)).await, "a");
     });

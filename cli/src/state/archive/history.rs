@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use clap::Args;
-use funk_state::archive::{Archive, Cause, Version, format_time};
+use funk_state::internal::archive::{Archive, Cause, Version, format_time};
 use serde::Serialize;
 use serde_json::json;
 

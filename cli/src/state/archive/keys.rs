@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use funk::internal::text::Decoder;
 use funk::runtime::Environment;
-use funk_state::archive::Selection;
+use funk_state::internal::archive::Selection;
 use funk_state::limits::MAX_KEY_BYTES;
 
 use crate::failure::Failure;

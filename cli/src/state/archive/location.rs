@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use funk_state::archive::{Archive, Folder};
+use funk_state::internal::archive::{Archive, Folder};
 use percent_encoding::percent_decode_str;
 
 use crate::failure::Failure;

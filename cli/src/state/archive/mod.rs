@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use funk::Signals;
 use funk_state::EntityClient;
-use funk_state::archive::{Archive, Event, Options, Window, format_time};
 use funk_state::backup::Progress;
+use funk_state::internal::archive::{Archive, Event, Options, Window, format_time};
 use indicatif::{HumanBytes, ProgressFinish};
 
 use super::connection::Connection;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use funk_state::EntityClient;
-use funk_state::archive::Archive;
+use funk_state::internal::archive::Archive;
 
 use super::restore::unchanged;
 use crate::failure::Failure;

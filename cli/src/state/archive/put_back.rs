@@ -2,8 +2,9 @@
 
 use std::io::{self, BufWriter, Write};
 
-use funk_state::archive::{Archive, Effect, Moment, Selection, format_time};
-use funk_state::{EntityClient, Exported, import};
+use funk_state::internal::archive::{Archive, Effect, Moment, Selection, format_time};
+use funk_state::internal::import;
+use funk_state::{EntityClient, Exported};
 use serde::Serialize;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! Keeps a restore that is run again from undoing what came after it (rule A13).
 
-use funk_state::archive::format_time;
+use funk_state::internal::archive::format_time;
 use funk_state::internal::lineage::{Data, Lineage, Request, Restore, Service};
 use serde_json::json;
 

@@ -9,8 +9,10 @@ use clap::Args;
 use funk::NodeStatus;
 use funk_config::internal::hide_passwords;
 use funk_state::EntityClient;
-use funk_state::archive::{Archive, ArchiveError, Compression, Moment, Selection, format_time};
 use funk_state::backup::{BackupError, IfNotEmpty, Summary};
+use funk_state::internal::archive::{
+    Archive, ArchiveError, Compression, Moment, Selection, format_time,
+};
 use funk_state::internal::lineage::{self, Data, Lineage, Plan, Request, Service};
 use indicatif::{HumanBytes, HumanDuration};
 use serde_json::json;
@@ -68,10 +70,10 @@ pub(in crate::state) struct RestoreArgs {
     #[arg(long)]
     pub(super) allow_empty: bool,
     /// Run no timer, message or job, and accept no change, until `funk state resume`. That is the default for the data of another cluster
-    #[arg(long, visible_alias = "suspend")]
+    #[arg(long)]
     suspended: bool,
     /// Confirm that all existing state is to be deleted; with --only, that entities are deleted if they did not exist then; with --output, that any file is overwritten
-    #[arg(long, visible_alias = "yes")]
+    #[arg(long)]
     pub(super) replace: bool,
     /// Repeat the restore with this id, which discards later changes. Without this flag, a repeated restore changes nothing, and prints the id
     #[arg(long, value_name = "ID", value_parser = repeats::parse_id, conflicts_with_all = ["dry_run", "output"])]

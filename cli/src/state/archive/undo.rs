@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use funk_state::EntityClient;
-use funk_state::archive::{Archive, ArchiveError, format_time};
+use funk_state::internal::archive::{Archive, ArchiveError, format_time};
 use funk_state::internal::{feed, lineage};
 use serde::Serialize;
 use tokio::time::Instant;

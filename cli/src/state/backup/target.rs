@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use funk_state::archive::format_time;
 use funk_state::backup::{self, BackupError, Summary};
+use funk_state::internal::archive::format_time;
 use funk_state::internal::lineage::{self, Data};
 
 use super::files::{self, Partial};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use funk_sim::Random;
 use funk_state::EntityClient;
-use funk_state::backup::{BackupError, IfNotEmpty};
+use funk_state::backup::{Afterwards, BackupError, IfNotEmpty};
 
 use super::probes::Probe;
 use crate::stack::world::{Failure, World};
@@ -28,7 +28,12 @@ pub(super) async fn back_up(client: &EntityClient) -> Vec<u8> {
 
 pub(super) async fn restore(client: EntityClient, file: Vec<u8>) -> Result<(), BackupError> {
     client
-        .restore(Cursor::new(file), IfNotEmpty::Replace, |_| {})
+        .restore(
+            Cursor::new(file),
+            IfNotEmpty::Replace,
+            Afterwards::Serve,
+            |_| {},
+        )
         .await
         .map(drop)
 }

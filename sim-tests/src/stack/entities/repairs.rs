@@ -7,7 +7,7 @@ use funk::ShardId;
 use funk::runtime::Environment;
 use funk::typed::Message;
 use funk_sim::Random;
-use funk_state::import::ImportError;
+use funk_state::internal::import::ImportError;
 use funk_state::{Entity, EntityClient, Error, ErrorKind, Kind, Log, Snapshot};
 use futures_util::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};

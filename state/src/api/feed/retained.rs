@@ -44,6 +44,7 @@ impl EntityClient {
     /// [Trims](Self::trim_feed) the feed up to its present end, and gives the stored readers ten seconds to get there.
     ///
     /// Returns what they still hold back. This is `funk state feed --trim`.
+    #[doc(hidden)]
     pub async fn empty_feed(&self) -> Result<Option<Retained>, FeedError> {
         let end = self.feed_status().await?.position.point;
         let environment = Environment::current();

@@ -1,4 +1,4 @@
-//! The feed's rows in the control shard. Earlier releases ignore these keys.
+//! The feed's rows in the control shard.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! # async fn example(time_ms: u64) -> Result<(), Box<dyn std::error::Error>> {
-//! use funk_state::archive::{Archive, Folder};
+//! use funk_state::internal::archive::{Archive, Folder};
 //!
 //! let archive = Archive::new(Folder::new("/archives/shop"));
 //! let moment = archive.find(Some(time_ms)).await?;

@@ -96,6 +96,16 @@ pub enum IfNotEmpty {
     Replace,
 }
 
+/// What the cluster does once a restore is complete.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Afterwards {
+    /// It accepts changes, and runs the timers, messages and jobs of the backup.
+    Serve,
+    /// It is [suspended](EntityClient::suspend) before any of those has run. Use this for a copy of a cluster.
+    Suspend,
+}
+
 /// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -198,11 +208,10 @@ impl EntityClient {
         Ok(writer.finish()?)
     }
 
-    /// Replaces all entities by those of a backup, in the store that the nodes were started with. That store becomes the cluster's, and a
-    /// suspension ends. The file is verified before anything changes.
+    /// Replaces all entities by those of a backup, in the store that the nodes were started with. That store becomes the cluster's.
+    /// The file is verified before anything changes.
     ///
-    /// Each call restores, and the timers, messages and jobs of the backup then run. For a copy of a cluster, use
-    /// [`restore_suspended`](Self::restore_suspended).
+    /// Each call restores, also if the cluster has had this backup before.
     ///
     /// The entries of logs keep their indexes, and get new [positions](crate::Position), so that subscribers learn of the restore. They
     /// keep their positions only if the cluster is still in the suspension in which the backup was taken.
@@ -219,25 +228,13 @@ impl EntityClient {
         &self,
         input: impl Read + Seek,
         existing: IfNotEmpty,
+        afterwards: Afterwards,
         progress: impl FnMut(Progress),
     ) -> Result<Summary, BackupError> {
-        let finish = |generation, _| Operation::FinishRestore { generation };
-        self.load_backup(input, existing, Begin::Always, finish, progress)
-            .await
-    }
-
-    /// Like [`restore`](Self::restore), but the cluster is then [suspended](Self::suspend), before any timer, message or job has run.
-    ///
-    /// # Errors
-    ///
-    /// As for `restore`.
-    pub async fn restore_suspended(
-        &self,
-        input: impl Read + Seek,
-        existing: IfNotEmpty,
-        progress: impl FnMut(Progress),
-    ) -> Result<Summary, BackupError> {
-        let finish = |generation, _| Operation::FinishSuspended(Some(generation));
+        let finish = |generation, _| match afterwards {
+            Afterwards::Serve => Operation::FinishRestore { generation },
+            Afterwards::Suspend => Operation::FinishSuspended(Some(generation)),
+        };
         self.load_backup(input, existing, Begin::Always, finish, progress)
             .await
     }

@@ -155,6 +155,7 @@ fn reread(error: ImportError) -> Error {
     })
 }
 
+#[doc(hidden)]
 impl EntityClient {
     /// Replaces the keys of an export: their entities, rows, jobs and waiting messages. This is `funk state import`.
     ///

@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(next(&scanning, "a"), (false, "a".into()));
         let scanned = advance(&scanning, "a b", POINT.into());
         assert_eq!(next(&scanned, "b a"), (false, "b a".into()));
-        // A node of release 0.1.3 has begun again.
+        // Release 0.1.3 has stored a position without kinds.
         scanning.position.point.offset += 1;
         assert_eq!(next(&scanning, "a b"), (true, "a b".into()));
     }

@@ -1,10 +1,9 @@
 //! Rule W14: a failure is compensated or kept.
 
 use funk_state::backup::IfNotEmpty;
+use funk_state::internal::FailedJob;
 use funk_state::internal::{JobRepair, repair_listed_job};
-use funk_state::{
-    BoxError, FailedJob, GiveUp, Job, JobOutcome, JobStatus, RetryPolicy, StepOptions, StepTry,
-};
+use funk_state::{BoxError, GiveUp, Job, JobOutcome, JobStatus, RetryPolicy, StepOptions, StepTry};
 use futures_util::TryStreamExt;
 
 use super::steps::{HOUR, effect, effects, order, outside, program};

@@ -4,7 +4,7 @@ use std::io::Cursor;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use funk_state::import::{ImportError, Options, Summary};
+use funk_state::internal::import::{ImportError, Options, Summary};
 use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use funk_state::{ErrorKind, FailingMessage};
+use funk_state::ErrorKind;
+use funk_state::internal::FailingMessage;
 
 use super::*;
 use crate::counter::sleep;

@@ -1,7 +1,8 @@
 //! Rule E29: messages that their handlers refuse for good.
 
+use funk_state::Rejected;
+use funk_state::internal::RejectedMessage;
 use funk_state::limits::MAX_REJECTED_MESSAGES;
-use funk_state::{Rejected, RejectedMessage};
 use futures_util::TryStreamExt;
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::io::Cursor;
 use std::time::Duration;
 
-use funk_state::import::{ImportError, Options, Refusal, Summary};
+use funk_state::internal::import::{ImportError, Options, Refusal, Summary};
 use futures_util::{StreamExt, TryStreamExt};
 
 use super::*;

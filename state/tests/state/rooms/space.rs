@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use funk::ShardId;
-use funk_state::{ErrorKind, Space};
+use funk_state::ErrorKind;
+use funk_state::internal::Space;
 use futures_util::TryStreamExt;
 
 use super::*;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::transport::BoxFuture;
 use funk_config::internal::hide_passwords;
-use funk_state::archive::{Bucket, MAX_OBJECT_BYTES};
+use funk_state::internal::archive::{Bucket, MAX_OBJECT_BYTES};
 use futures_util::stream::{self, Stream};
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::aws::{

@@ -12,8 +12,10 @@ use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use funk_state::Index;
-use funk_state::archive::{Archive, ArchiveError, Bucket, Cause, Compression, Event, Options};
-use funk_state::backup::IfNotEmpty;
+use funk_state::backup::{Afterwards, IfNotEmpty};
+use funk_state::internal::archive::{
+    Archive, ArchiveError, Bucket, Cause, Compression, Event, Options,
+};
 use futures_util::future::join;
 use serde_json::{Value, json};
 
@@ -438,7 +440,9 @@ fn a7_a_suspended_copy_with_other_shards_delivers_nothing_until_it_resumes() {
         copy.describe = Box::new(|_, builder| builder.shards(11));
         copy.start_all().await;
         let file = Cursor::new(bucket.backup(time_ms).await);
-        let restored = copy.client.restore_suspended(file, IfNotEmpty::Fail, drop);
+        let restored = copy
+            .client
+            .restore(file, IfNotEmpty::Fail, Afterwards::Suspend, drop);
         assert_eq!(restored.await.unwrap().entities, 2);
         sleep(5_000).await;
         assert_eq!(copy.peek("a").await.0, 1);
@@ -525,9 +529,12 @@ fn a7_timers_jobs_and_indexes_continue_from_the_restored_time() {
                 );
             };
             if is_suspended {
-                let restored =
-                    copy.client
-                        .restore_suspended(Cursor::new(file), IfNotEmpty::Fail, drop);
+                let restored = copy.client.restore(
+                    Cursor::new(file),
+                    IfNotEmpty::Fail,
+                    Afterwards::Suspend,
+                    drop,
+                );
                 restored.await.unwrap();
                 sleep(3_000).await;
                 assert!(effects(0).await.is_empty());

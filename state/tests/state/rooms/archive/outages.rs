@@ -1,6 +1,6 @@
 //! Rule A9: buckets that fail, and archives that are incomplete.
 
-use funk_state::archive::{Folder, MAX_OBJECT_BYTES};
+use funk_state::internal::archive::{Folder, MAX_OBJECT_BYTES};
 
 use super::*;
 

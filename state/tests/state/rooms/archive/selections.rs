@@ -1,6 +1,6 @@
 //! Rule A10: many entities are put back at once.
 
-use funk_state::archive::{Effect, Selection};
+use funk_state::internal::archive::{Effect, Selection};
 
 use super::*;
 
@@ -98,7 +98,7 @@ fn a10_a_kind_is_compared_with_its_rows_and_put_back() {
         ];
         assert_eq!(effects, named(&expected));
 
-        let mut options = funk_state::import::Options::default();
+        let mut options = funk_state::internal::import::Options::default();
         options.allow_delete = true;
         let file = Cursor::new(lines.join("\n"));
         world.client.import_file(file, options, drop).await.unwrap();

@@ -55,8 +55,8 @@ fn d18_a_compaction_names_the_changes_in_the_feed_and_the_reader_that_holds_them
         let (world, received) = Received::start(fed).await;
         received.fails.store(true, Relaxed);
         world.set_value("a", 1).await;
-        let mut options = funk_state::compaction::Options::default();
-        let compact = async |options| world.client.compact_with(options, |_| {}).await.unwrap();
+        let mut options = funk_state::internal::compaction::Options::default();
+        let compact = async |options| world.client.compact(options, |_| {}).await.unwrap();
         let report = compact(options).await;
         assert!(report.feed.is_some() && !report.is_complete(), "{report:?}");
         options.trim_feed = true;

@@ -7,7 +7,7 @@ use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use funk_state::backup::IfNotEmpty;
+use funk_state::backup::{Afterwards, IfNotEmpty};
 use funk_state::feed::{Change, Changes, Event, FeedError, Gap, Handler, Page, Start, Value};
 use funk_state::internal::feed::{point_of, save, with_discovery};
 use futures_util::future::join_all;
@@ -322,7 +322,12 @@ fn h5_a_position_survives_failures_and_restarts_but_no_restore() {
         assert_eq!(lines(&mut reader).await, ["a = 1", "a = 2", "a = 3"]);
         world
             .client
-            .restore(Cursor::new(backup), IfNotEmpty::Replace, |_| {})
+            .restore(
+                Cursor::new(backup),
+                IfNotEmpty::Replace,
+                Afterwards::Serve,
+                |_| {},
+            )
             .await
             .unwrap();
         assert_eq!(gap(&mut reader).await, Gap::NewTimeline);
