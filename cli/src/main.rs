@@ -14,7 +14,6 @@ mod ca;
 mod call;
 mod client;
 mod config;
-mod cordon;
 mod counter;
 mod ctl;
 mod demo;
@@ -39,7 +38,6 @@ use std::sync::LazyLock;
 
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
-use funk::Cordon;
 use funk::versions::VersionRange;
 use funk_config::internal::hide_passwords;
 
@@ -100,15 +98,6 @@ enum Command {
     /// Inspect, query, repair, back up and restore the entities of a cluster
     #[command(after_help = state::EXAMPLES)]
     State(state::StateArgs),
-    /// Give a node no new shards; it keeps the ones it owns
-    #[command(after_help = cordon::CORDON)]
-    Cordon(cordon::CordonArgs),
-    /// Allow a cordoned or drained node to own shards again
-    #[command(after_help = cordon::UNCORDON)]
-    Uncordon(cordon::CordonArgs),
-    /// Move all shards of a node to other nodes; it stays a member of the cluster
-    #[command(after_help = cordon::DRAIN)]
-    Drain(cordon::CordonArgs),
     /// Send SIGTERM to a node on this machine, so that it hands its shards over and exits
     #[command(after_help = stop::EXAMPLES)]
     Stop(stop::StopArgs),
@@ -200,17 +189,6 @@ fn main() -> ExitCode {
         Command::Status(arguments) => finish("status", runtime.block_on(status::run(arguments))),
         Command::Ctl(arguments) => finish("ctl", runtime.block_on(ctl::run(arguments))),
         Command::State(arguments) => finish("state", runtime.block_on(state::run(arguments))),
-        Command::Cordon(arguments) => {
-            let run = cordon::run(arguments, Some(Cordon::Cordoned));
-            finish("cordon", runtime.block_on(run))
-        }
-        Command::Uncordon(arguments) => {
-            finish("uncordon", runtime.block_on(cordon::run(arguments, None)))
-        }
-        Command::Drain(arguments) => {
-            let run = cordon::run(arguments, Some(Cordon::Drained));
-            finish("drain", runtime.block_on(run))
-        }
         Command::Stop(arguments) => finish("stop", stop::run(&arguments)),
         Command::Inspect(arguments) => finish("inspect", inspect::run(&arguments)),
         Command::Recover(arguments) => finish("recover", recover::run(&arguments)),

@@ -17,8 +17,6 @@ use crate::variables::{self, PREFIX, Unknown};
 const FILE: &str = "config";
 /// Settings that are lists: in a variable their values are separated by commas.
 const LISTS: [&str; 2] = ["join", "tag"];
-/// Other accepted spellings of settings, each with its main name. If one source has both, the main name wins.
-const ALIASES: [(&str, &str); 1] = [("drain-timeout", "shutdown-timeout")];
 /// Most bytes of settings in a file or from a pipe: far more than all settings take.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -108,17 +106,16 @@ impl Config {
         let mut all = Map::new();
         let mut origins = BTreeMap::new();
         let mut add = |name: &str, value: Value, origin: Origin, errors: &mut Vec<String>| {
-            let main = main_name(name);
-            if all.contains_key(main) {
+            if all.contains_key(name) {
                 return;
             }
             match check(name, &value) {
                 Ok(()) => {
-                    all.insert(main.to_owned(), value);
-                    origins.insert(main.to_owned(), origin);
+                    all.insert(name.to_owned(), value);
+                    origins.insert(name.to_owned(), origin);
                 }
                 Err(mut what) => {
-                    if !names().any(|known| known == main) {
+                    if !names().any(|known| known == name) {
                         what.extend(beside.iter().map(|name| format!(", `{name}`")));
                     }
                     errors.push(format!("{name} {value} ({origin}): {what}"));
@@ -128,7 +125,7 @@ impl Config {
         // JSON has no such numbers: they would count as not given.
         let durations = [
             ("failover", self.failover),
-            ("shutdown-timeout", self.drain_timeout),
+            ("shutdown-timeout", self.shutdown_timeout),
         ];
         for (name, seconds) in durations {
             if let Some(seconds) = seconds.filter(|seconds| !seconds.is_finite()) {
@@ -145,7 +142,7 @@ impl Config {
             let text = variable(&from).filter(|text| !text.is_empty())?;
             Some((text, Origin::Variable(from)))
         };
-        for name in names().chain(ALIASES.map(|(alias, _)| alias.to_owned())) {
+        for name in names() {
             if let Some((text, origin)) = from_variable(&name) {
                 add(&name, parse(&name, &text), origin, &mut errors);
             }
@@ -158,12 +155,8 @@ impl Config {
         let file = self.config.clone();
         let file = file.or_else(|| variable(&format!("{PREFIX}CONFIG")).map(PathBuf::from));
         if let Some(path) = file {
-            let entries = read(&path)?.into_iter();
-            let mut entries: Vec<_> = entries
-                .map(|(name, value)| (name.replace('_', "-"), value))
-                .collect();
-            entries.sort_by_key(|(name, _)| main_name(name) != name);
-            for (name, value) in entries {
+            for (name, value) in read(&path)? {
+                let name = name.replace('_', "-");
                 if beside.contains(&name.as_str()) {
                     found
                         .entry(name)
@@ -186,8 +179,7 @@ impl Config {
             tls: self.tls.or(config.tls),
             ..config
         };
-        let known = names().chain(ALIASES.map(|(alias, _)| alias.to_owned()));
-        let known: Vec<String> = known
+        let known: Vec<String> = names()
             .chain(beside.iter().map(ToString::to_string))
             .collect();
         let mut unknown_variables = Vec::new();
@@ -241,13 +233,7 @@ impl Loaded {
     }
 }
 
-/// Resolves an alias; any other name is returned unchanged.
-fn main_name(name: &str) -> &str {
-    let found = ALIASES.iter().find(|(alias, _)| *alias == name);
-    found.map_or(name, |(_, main)| main)
-}
-
-/// The main names of all settings.
+/// The names of all settings.
 fn names() -> impl Iterator<Item = String> {
     let Ok(Value::Object(all)) = serde_json::to_value(Config::default()) else {
         unreachable!("it has named fields");

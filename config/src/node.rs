@@ -119,12 +119,6 @@ impl PreparedNode {
         self.checked.shutdown_timeout
     }
 
-    /// The same as [`shutdown_timeout`](Self::shutdown_timeout), which is the clearer name: this is not
-    /// [`Timing::drain_timeout`](funk::Timing::drain_timeout), the wait for guards during a hand-over.
-    pub fn drain_timeout(&self) -> Duration {
-        self.shutdown_timeout()
-    }
-
     /// Starts the node with all settings, and with what `describe` adds: services, above all.
     ///
     /// # Errors

@@ -102,18 +102,9 @@ pub struct Config {
     /// the node's rack, building or availability zone. `leader-zone` names the zone that should lead
     #[cfg_attr(feature = "clap", arg(long = "tag", value_name = "NAME=VALUE"))]
     pub tag: Vec<String>,
-    /// Time allowed for leaving the cluster after SIGTERM or SIGINT, in seconds (default: 10). Also accepted as --drain-timeout
-    #[cfg_attr(
-        feature = "clap",
-        arg(
-            long = "shutdown-timeout",
-            alias = "drain-timeout",
-            value_name = "SECONDS"
-        )
-    )]
-    #[serde(rename = "shutdown-timeout", alias = "drain-timeout")]
-    #[doc(alias = "shutdown_timeout")]
-    pub drain_timeout: Option<f64>,
+    /// Time allowed for leaving the cluster after SIGTERM or SIGINT, in seconds (default: 10)
+    #[cfg_attr(feature = "clap", arg(long, value_name = "SECONDS"))]
+    pub shutdown_timeout: Option<f64>,
     /// TOML file of settings, named like these flags; flags and environment variables take precedence. If it has a table `funk`,
     /// only that is read
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]

@@ -214,7 +214,7 @@ impl Loaded {
                 .collect(),
             shutdown_timeout: errors.seconds(
                 "shutdown-timeout",
-                config.drain_timeout,
+                config.shutdown_timeout,
                 SHUTDOWN_TIMEOUT,
             ),
             app_version: errors.read("app-version", config.app_version.as_ref(), app_version),
@@ -322,7 +322,7 @@ mod tests {
             name: Some("N1".to_owned()),
             shards: Some(0),
             join: vec!["n1".to_owned()],
-            drain_timeout: Some(-1.0),
+            shutdown_timeout: Some(-1.0),
             timing: Some("slow".to_owned()),
             ..Config::default()
         });
@@ -338,7 +338,7 @@ mod tests {
     fn a_preparation_must_fit_into_the_shutdown() {
         let with = |shutdown| Config {
             prepare_timeout: Some(30.0),
-            drain_timeout: shutdown,
+            shutdown_timeout: shutdown,
             ..Config::default()
         };
         let unset = Config {

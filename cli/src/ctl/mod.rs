@@ -1,5 +1,6 @@
 //! `funk ctl`: read-only queries about a running cluster, and admin commands.
 
+mod cordon;
 mod diagnosis;
 mod events;
 mod history;
@@ -15,7 +16,6 @@ use funk::{CallError, Client, Cordon, MapChange, NodeId, Order, ShardId, ShardMo
 
 use crate::arguments::{HostPort, host_port, node_name};
 use crate::client::ClientArgs;
-use crate::cordon::{self, CordonArgs};
 use crate::failure::Failure;
 use crate::output::json;
 
@@ -65,13 +65,13 @@ enum Command {
     Diag(diagnosis::DiagnosisArgs),
     /// Give a node no new shards; it keeps the ones it owns
     #[command(after_help = cordon::CORDON)]
-    Cordon(CordonTarget),
+    Cordon(cordon::CordonArgs),
     /// Move all shards of a node to other nodes; it stays a member of the cluster
     #[command(after_help = cordon::DRAIN)]
-    Drain(CordonTarget),
+    Drain(cordon::CordonArgs),
     /// Allow a cordoned or drained node to own shards again
     #[command(after_help = cordon::UNCORDON)]
-    Uncordon(CordonTarget),
+    Uncordon(cordon::CordonArgs),
     /// Move a shard to a node and keep it there, regardless of the balance
     #[command(after_help = orders::EXAMPLES)]
     Pin {
@@ -141,28 +141,6 @@ struct CommonArgs {
     json: bool,
 }
 
-/// The arguments of `funk cordon`, except that `--connect` has a default, as in all `ctl` commands.
-#[derive(Args, Clone, Debug)]
-struct CordonTarget {
-    /// Name of the node to change
-    #[arg(value_name = "NODE", value_parser = node_name)]
-    node: NodeId,
-    #[command(flatten)]
-    common: CommonArgs,
-}
-
-impl CordonTarget {
-    async fn set(self, state: Option<Cordon>) -> Result<u8, Failure> {
-        let arguments = CordonArgs {
-            node: self.node,
-            connect: self.common.connect,
-            client: self.common.client,
-            json: self.common.json,
-        };
-        cordon::run(arguments, state).await
-    }
-}
-
 pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
     let lines = match arguments.command {
         Command::Nodes(common) => ownership::nodes(&common).await?,
@@ -174,9 +152,9 @@ pub(crate) async fn run(arguments: CtlArgs) -> Result<u8, Failure> {
         Command::Orders(common) => orders::list(&common).await?,
         Command::Events(arguments) => return events::run(&arguments).await,
         Command::Diag(arguments) => diagnosis::run(&arguments).await?,
-        Command::Cordon(target) => return target.set(Some(Cordon::Cordoned)).await,
-        Command::Drain(target) => return target.set(Some(Cordon::Drained)).await,
-        Command::Uncordon(target) => return target.set(None).await,
+        Command::Cordon(target) => return cordon::run(target, Some(Cordon::Cordoned)).await,
+        Command::Drain(target) => return cordon::run(target, Some(Cordon::Drained)).await,
+        Command::Uncordon(target) => return cordon::run(target, None).await,
         Command::Pin {
             shard,
             node,

@@ -47,8 +47,7 @@ fn standalone(name: &'static str, flag: &'static Arg) -> Arg {
         Some(count) => copy.num_args(count),
         None => copy,
     };
-    copy.aliases(flag.get_all_aliases().unwrap_or_default())
-        .value_delimiter(flag.get_value_delimiter())
+    copy.value_delimiter(flag.get_value_delimiter())
 }
 
 /// The proxy's flags that are on the command line, with their unparsed values.

@@ -8,9 +8,18 @@ use crate::common::Scratch;
 fn every_command_has_examples_and_documents_its_exit_statuses() {
     let scratch = Scratch::new("help");
     for command in [
-        "node", "call", "status", "cordon", "uncordon", "drain", "ca", "demo",
+        "node",
+        "call",
+        "status",
+        "ctl cordon",
+        "ctl uncordon",
+        "ctl drain",
+        "ca",
+        "demo",
     ] {
-        let help = scratch.funk(&[command, "--help"]).succeeds();
+        let help = scratch
+            .funk(&command.split(' ').chain(["--help"]).collect::<Vec<_>>())
+            .succeeds();
         for part in ["Usage:", "Examples:", "Exit status:"] {
             assert!(
                 help.contains(part),
@@ -329,7 +338,7 @@ fn the_version_names_the_release_and_then_the_protocol_versions() {
 }
 
 #[test]
-fn the_shutdown_timeout_is_accepted_in_both_spellings_from_every_source() {
+fn the_shutdown_timeout_is_accepted_from_every_source() {
     let scratch = Scratch::new("shutdown-timeout");
     let path = scratch.join("node.toml");
     let seconds = |flags: &[&str], variables: &[(&str, &str)], file: &str| {
@@ -348,26 +357,10 @@ fn the_shutdown_timeout_is_accepted_in_both_spellings_from_every_source() {
             .unwrap()
     };
     assert_eq!(seconds(&[], &[], ""), 10.0);
-    let spellings = [
-        ("shutdown-timeout", "FUNK_SHUTDOWN_TIMEOUT"),
-        ("drain-timeout", "FUNK_DRAIN_TIMEOUT"),
-    ];
-    for (name, variable) in spellings {
-        for key in [name, &name.replace('-', "_")] {
-            assert_eq!(seconds(&[], &[], &format!("{key} = 3")), 3.0);
-        }
-        // The source decides what takes precedence, not the spelling.
-        for (other, other_variable) in spellings {
-            let (flag, file) = (format!("--{name}=1"), format!("{other} = 3"));
-            assert_eq!(seconds(&[&flag], &[(other_variable, "2")], &file), 1.0);
-            assert_eq!(seconds(&[], &[(variable, "2")], &file), 2.0);
-        }
+    for file in ["shutdown-timeout = 3", "shutdown_timeout = 3"] {
+        let variable = [("FUNK_SHUTDOWN_TIMEOUT", "2")];
+        assert_eq!(seconds(&[], &[], file), 3.0);
+        assert_eq!(seconds(&[], &variable, file), 2.0);
+        assert_eq!(seconds(&["--shutdown-timeout=1"], &variable, file), 1.0);
     }
-    // Within one source, the main spelling wins.
-    let both = [("FUNK_DRAIN_TIMEOUT", "4"), ("FUNK_SHUTDOWN_TIMEOUT", "5")];
-    assert_eq!(seconds(&[], &both, ""), 5.0);
-    assert_eq!(
-        seconds(&[], &[], "drain-timeout = 4\nshutdown-timeout = 5"),
-        5.0
-    );
 }

@@ -147,7 +147,7 @@ fn m9_a_node_is_drained_by_asking_another_and_stays() {
     let nodes = scratch.three(64);
     let first = nodes[0].addr.to_string();
     let ask = |command: &str, more: &[&str]| {
-        scratch.funk(&[&[command, "n2", "--connect", &first], more].concat())
+        scratch.funk(&[&["ctl", command, "n2", "--connect", &first], more].concat())
     };
     let drained = ask("drain", &["--json"]).json().remove(0);
     let expected = serde_json::json!({ "node": "n2", "cordon": "drained", "shards": 0 });
@@ -161,7 +161,7 @@ fn m9_a_node_is_drained_by_asking_another_and_stays() {
     let cleared = ask("uncordon", &["--json"]).json().remove(0);
     assert_eq!(cleared["cordon"], Value::Null);
     scratch
-        .funk(&["drain", "n9", "--connect", &first])
+        .funk(&["ctl", "drain", "n9", "--connect", &first])
         .fails(1, &["no node n9", "funk status"]);
     let call = [
         "call",

@@ -32,7 +32,7 @@ fn an_operator_sees_who_owns_what_what_would_move_and_why_it_did() {
 
     // What was planned is what happens, and the reason is known afterwards.
     scratch
-        .funk(&[&["drain", "n3"], &connect[..]].concat())
+        .funk(&[&["ctl", "drain", "n3"], &connect[..]].concat())
         .succeeds();
     let change = ctl(&["history", "--last", "1"]).remove(0);
     assert_eq!(change["reason"], "n3 is drained");

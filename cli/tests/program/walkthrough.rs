@@ -86,12 +86,12 @@ fn a_cluster_is_planned_changed_and_explained() {
     // Frozen shards stay, but not on a node that is drained.
     operator.one(&["freeze"]);
     scratch
-        .funk(&["drain", "n3", "--connect", &operator.connect])
+        .funk(&["ctl", "drain", "n3", "--connect", &operator.connect])
         .succeeds();
     assert_eq!(operator.reasons()[0], "n3 is drained");
     operator.one(&["thaw"]);
     scratch
-        .funk(&["uncordon", "n3", "--connect", &operator.connect])
+        .funk(&["ctl", "uncordon", "n3", "--connect", &operator.connect])
         .succeeds();
     operator.until(&["nodes"], share(170));
 

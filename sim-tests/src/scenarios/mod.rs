@@ -135,16 +135,8 @@ pub const ALL: &[Scenario] = &[
 /// Those that take minutes, and are played on request.
 pub const LONG: &[Scenario] = &[many_nodes::TWO_HUNDRED];
 
-/// Names that earlier releases accepted, each with the current name.
-const ALIASES: &[(&str, &str)] = &[(
-    "two-elections-in-one-hand-off",
-    two_elections::SCENARIO.name,
-)];
-
-/// Returns the scenario with this name or alias.
+/// Returns the scenario with this name.
 pub fn find(name: &str) -> Option<&'static Scenario> {
-    let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
-    let name = alias.map_or(name, |(_, current)| current);
     ALL.iter()
         .chain(LONG)
         .find(|scenario| scenario.name == name)

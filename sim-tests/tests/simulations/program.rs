@@ -26,18 +26,3 @@ fn wrong_arguments_are_told_apart_from_failures() {
         assert!(text.contains("error"), "{text}");
     }
 }
-
-#[test]
-fn a_scenario_is_found_by_the_name_that_it_had_in_a_release() {
-    let (text, status) = sim(&[
-        "replay",
-        "--scenario",
-        "two-elections-in-one-hand-off",
-        "--quiet",
-    ]);
-    assert_eq!(status, Some(0), "{text}");
-    assert!(
-        text.starts_with("two-elections-in-one-hand-over with seed 1 held"),
-        "{text}"
-    );
-}

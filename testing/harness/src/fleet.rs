@@ -217,7 +217,7 @@ impl<'a> Fleet<'a> {
         }
         if let Some(seconds) = self.leaves_within {
             // Upgrade tests also start older programs, which know only this spelling.
-            arguments.extend(arguments!["--drain-timeout", seconds]);
+            arguments.extend(arguments!["--shutdown-timeout", seconds]);
         }
         if let Some(folder) = &self.folder {
             arguments.extend(arguments!["--data-dir", folder.join(name).display()]);

@@ -113,7 +113,7 @@ class Load:
         """Reads all keys. With `owner` they come from that node's copy, because the others are drained first."""
         for node in self.cluster.live():
             if owner and node is not owner:
-                self.cluster.ask("drain", node.name)
+                self.cluster.ask("ctl", "drain", node.name)
         self.run("reading all", "GET", sorted(self.written.keys() - {OTHER_KEY}))
         self.expect_no_problems()
 

@@ -338,8 +338,8 @@ fn the_entities_are_transferred_between_the_releases_in_both_directions() {
     let _third = join(2, old, "n2");
 
     // An owner exports its own copy, and that of n3 has passed through both transfers.
-    funk(&["drain", "n1"]).succeeds();
-    funk(&["drain", "n2"]).succeeds();
+    funk(&["ctl", "drain", "n1"]).succeeds();
+    funk(&["ctl", "drain", "n2"]).succeeds();
     let exported = export(scratch, &proxies.addr(2));
     assert!(BTreeSet::from_iter(exported.lines()) == lines.iter().map(String::as_str).collect());
 }

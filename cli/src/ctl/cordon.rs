@@ -1,39 +1,40 @@
-//! `funk cordon`, `funk uncordon` and `funk drain`, which `funk ctl` offers too: they control whether a node may own shards.
+//! `funk ctl cordon`, `funk ctl uncordon` and `funk ctl drain`: they control whether a node may own shards.
 
 use std::slice;
 
 use clap::Args;
 use funk::{Cordon, CordonError, NodeId};
 
-use crate::arguments::{HostPort, host_port, node_name};
-use crate::client::{self, ClientArgs};
+use super::CommonArgs;
+use crate::arguments::node_name;
+use crate::client;
 use crate::failure::Failure;
 use crate::output::errln;
 
-pub(crate) const CORDON: &str = "\
+pub(super) const CORDON: &str = "\
 Examples:
-  funk cordon n3 --connect 127.0.0.1:7401
-  funk cordon n3 --connect 127.0.0.1:7401 --json
+  funk ctl cordon n3 --connect 127.0.0.1:7401
+  funk ctl cordon n3 --connect 127.0.0.1:7401 --json
 
-The node keeps the shards it owns and gets no new ones, until `funk uncordon` or until it leaves the cluster. The
+The node keeps the shards it owns and gets no new ones, until `funk ctl uncordon` or until it leaves the cluster. The
 cordon survives restarts and changes of leader. --connect may name any node, not only the one to cordon.
 
 Exit status: 0 the cordon is committed; 1 it is not, or no node responded; 2 invalid arguments.";
 
-pub(crate) const UNCORDON: &str = "\
+pub(super) const UNCORDON: &str = "\
 Examples:
-  funk uncordon n3 --connect 127.0.0.1:7401
+  funk ctl uncordon n3 --connect 127.0.0.1:7401
 
-Undoes both `funk cordon` and `funk drain`: the node gets its share of the shards again.
+Undoes both `funk ctl cordon` and `funk ctl drain`: the node gets its share of the shards again.
 
 Exit status: 0 the node may own shards again; 1 it may not, or no node responded; 2 invalid arguments.";
 
-pub(crate) const DRAIN: &str = "\
+pub(super) const DRAIN: &str = "\
 Examples:
-  funk drain n3 --connect 127.0.0.1:7401 && systemctl restart database-of-n3 && funk uncordon n3 --connect 127.0.0.1:7401
-  funk drain n3 --connect 127.0.0.1:7401 --json | jq .shards
+  funk ctl drain n3 && systemctl restart database-of-n3 && funk ctl uncordon n3
+  funk ctl drain n3 --connect 127.0.0.1:7401 --json | jq .shards
 
-All shards of the node move to other nodes, and none come back until `funk uncordon`. The node stays a member: it
+All shards of the node move to other nodes, and none come back until `funk ctl uncordon`. The node stays a member: it
 votes, may lead, and forwards calls. The command returns when the node has no shards left. After a minute it stops
 waiting, for example if no other node may own the shards or if requests on them do not complete. The drain itself continues,
 and `funk status` shows how many shards are left. Before you stop a node, you need not drain it: on SIGTERM it hands
@@ -43,23 +44,17 @@ Exit status: 0 the node has no shards; 1 it still has some, or no node responded
 
 /// Arguments of all three.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct CordonArgs {
+pub(super) struct CordonArgs {
     /// Name of the node to change
     #[arg(value_name = "NODE", value_parser = node_name)]
-    pub(crate) node: NodeId,
-    /// Address of any node of the cluster
-    #[arg(long, value_name = "ADDR", value_parser = host_port)]
-    pub(crate) connect: HostPort,
+    node: NodeId,
     #[command(flatten)]
-    pub(crate) client: ClientArgs,
-    /// Print one JSON object: node, cordon (cordoned, drained or null) and shards
-    #[arg(long)]
-    pub(crate) json: bool,
+    common: CommonArgs,
 }
 
-pub(crate) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result<u8, Failure> {
-    let CordonArgs { node, connect, .. } = &arguments;
-    let (client, addresses) = arguments.client.start(slice::from_ref(connect))?;
+pub(super) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result<u8, Failure> {
+    let CordonArgs { node, common } = &arguments;
+    let (client, addresses) = common.client.start(slice::from_ref(&common.connect))?;
     let mut set = Ok(());
     for addr in &addresses {
         set = client.set_cordon(*addr, node, cordon).await;
@@ -88,7 +83,7 @@ pub(crate) async fn run(arguments: CordonArgs, cordon: Option<Cordon>) -> Result
         let member = members.find(|member| member.node == *node)?;
         Some(member.shards)
     });
-    let text = if arguments.json {
+    let text = if common.json {
         let json = serde_json::json!({ "node": node, "cordon": cordon, "shards": owned });
         json.to_string()
     } else {
