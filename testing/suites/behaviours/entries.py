@@ -119,10 +119,12 @@ def read_returns_everything(program: Program) -> None:
 def number_keeps_its_digits(program: Program) -> None:
     big = 1_234_567_890_123_456_789
     program.do("POST /accounts/big/add")
-    program.edit("big", '"state":{[^}]*}', f'"state":{{"cents":0,"big":{big}}}')
+    # Behind the proxy, the value is JSON within a string.
+    program.edit("big", r'(big\\?":)0', rf"\g<1>{big}")
     with suppress(Loud):
         program.do("POST /accounts/big/add")
-    expect_equal(json.loads(program.cluster.ask("state", "get", "account", "big"))["state"]["big"], big, "the stored number")
+    stored = program.cluster.ask("state", "get", "account", "big")
+    expect(str(big) in stored, f"the number has changed: {stored}")
 
 
 def renamed_field_is_not_empty(program: Program) -> Iterator[None]:
@@ -173,23 +175,25 @@ def query_has_entity_without_terms(program: Program) -> Iterator[None]:
     program.do("POST /profiles/short/set/note/x")
     program.do(f"POST /profiles/long/set/note/{'x' * 300}")
     yield
-    with suppress(Loud):
-        program.do("GET /find/note/x")
+    # The first write declares the index.
+    program.do("POST /profiles/short/set/note/xx")
     program.cluster.until("the index", lambda: "long" in program.cluster.ask("state", "indexes", "--skipped"))
     with suppress(Loud):
         expect_equal(program.do("GET /find/note/x"), ["short", "long"], "the keys")
 
 
 def query_notices_changed_function(program: Program) -> Iterator[None]:
-    def finds(prefix: str) -> bool | None:
-        with suppress(Loud):
-            return "ann" in program.do(f"GET /find/name/{prefix}")
-        return None
+    def is_whole_or_loud() -> bool:
+        try:
+            return "bob" in program.do("GET /find/name/B")
+        except Loud:
+            # A passing failure does not count.
+            return "bob" in program.cluster.ask("state", "indexes", "--skipped")
 
-    program.do("POST /profiles/ann/set/name/Ann")
-    program.cluster.until("the index", lambda: finds("A"))
     yield
-    program.cluster.until("a whole answer or an error", lambda: finds("a") is not False)
+    program.do("POST /profiles/bob/set/name/Bob")
+    yield
+    program.cluster.until("a whole answer or an error", is_whole_or_loud)
 
 
 def follower_of_empty_key_is_authorised_again(program: Program) -> None:

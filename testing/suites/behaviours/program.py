@@ -27,6 +27,8 @@ class Program:
         self.shared.mkdir()
         cluster.settings |= {"bootstrap-expect": "1", "shards": "16", "failover": "3"}
         cluster.environment["SHARED"] = self.shared
+        if cluster.program:
+            cluster.environment["FUNK_STATE_URL_FILE"] = cluster.folder / "state-url"
 
     def deploy(self, release: int) -> None:
         if self.node.proxies:
@@ -64,8 +66,9 @@ class Program:
         return json.dumps(json.loads(self.node.probe("/status") or "{}").get("conditions"))
 
     def edit(self, key: str, pattern: str, replacement: str) -> None:
-        """Repairs an account as an operator does."""
-        lines, count = re.subn(pattern, replacement, self.cluster.ask("state", "get", "account", key))
+        """Edits an account or its messages, as an operator does."""
+        exported = self.cluster.ask("state", "get", "account", key) + self.cluster.ask("state", "messages", "account", key, "--json")
+        lines, count = re.subn(pattern, replacement, exported)
         expect(count == 1, f"{pattern} matches {count} times in {lines}")
         (file := self.shared / f"{key}.jsonl").write_text(lines)
         self.cluster.ask("state", "import", file)
