@@ -140,7 +140,7 @@ use('a paused limit is a problem, and leads to the jobs that queue for it', sett
   await follow(page, 'The limit payments is paused');
   await refreshUntil(page, 'the queue', async () => (await limits.locator('td a').count()) > 0);
   await follow(limits, '1');
-  await refreshUntil(page, 'the queued job', async () => /1 job fulfil of order Waiting for the limit payments/.test(await page.locator('#groups').textContent()));
+  await refreshUntil(page, 'the queued job', async () => /1 job fulfil of order Waiting in the step charge for the limit payments/.test(await page.locator('#groups').textContent()));
   await follow(page, UNPAID[0]);
   await sees(page, '.timeline li:last-child', 'Step charge waits for the limit payments with the key acme');
   await follow(page.locator('.timeline'), 'payments');
@@ -165,7 +165,7 @@ use('markup in every field stays text, and long text fits a narrow window', sett
   await showsAsText('messages', {}, ['-', 'inbox error blocked ']);
   await showsAsText('timers', {}, ['-', 'timer:', 'timer error ']);
   await showsAsText('load', {}, ['-']);
-  assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status', 'size']);
+  assert.deepEqual(await page.locator('#indexes td:first-child').allTextContents(), ['words', 'status']);
   await showsAsText('entities', { prefix: '-<' }, ['-', '"body":"']);
   await showsAsText('entities', { kind: 'note', index: 'words' }, ['-', 'term ']);
   await showsAsText('entity', { kind: 'note', key: ODD_KEY }, [

@@ -367,7 +367,7 @@ fn check_guards_of_state_console(project: &Project, dev: &Dev) {
         let foreign = "host: localhost\r\norigin: http://other.example";
         assert_eq!(send(read, token, foreign).0, 403);
         // With the flag, it finds that there is no such job.
-        let repair = "POST /api/repair?kind=proxy&key=secret-key&action=cancel-job&job=none";
+        let repair = "POST /api/repair?kind=proxy&key=secret-key&action=job&repair=%22cancel%22&job=none&revision=0";
         assert_eq!(send(repair, token, own).0, repaired);
     }
 }

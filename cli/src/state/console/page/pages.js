@@ -12,7 +12,7 @@ function link(id, text, target) {
   return h('a', { id, href: target || location.hash, 'aria-disabled': !target && 'true', onclick }, text);
 }
 
-/** `previous` and `next` are URLs, if there are such pages. It follows its list, in a `section` or an `article`. */
-export function pager(id, { previous, next, nextText = 'Next page' }) {
-  return h('p.pages', (previous || next) && [link(`${id} previous`, 'Previous page', previous), link(`${id} next`, nextText, next)]);
+/** `previous` and `next` are URLs, if there are such pages. With `nextText`, only a sample is shown so far. It follows its list, in a `section` or an `article`. */
+export function pager(id, { previous, next, nextText }) {
+  return h('p.pages', (previous || next) && [!nextText && link(`${id} previous`, 'Previous page', previous), link(`${id} next`, nextText ?? 'Next page', next)]);
 }

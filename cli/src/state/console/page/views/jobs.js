@@ -61,12 +61,13 @@ function rowsOf({ id, jobs }, parameters) {
   const url = (to) => href('jobs', { ...parameters, group: id, page: to });
   const next = first + length < jobs.length && url((page ?? -1) + 1);
   const nextText = page === undefined ? `Show the other ${number(jobs.length - length)}` : undefined;
-  return [jobTable(sorted.slice(first, first + length)), pager(id, { previous: page !== undefined && url(page > 0 ? page - 1 : undefined), next, nextText })];
+  return [jobTable(sorted.slice(first, first + length)), pager(id, { previous: page > 0 && url(page - 1), next, nextText })];
 }
 
 function groupCard(group, given, parameters, isPartial) {
   // The group has only the jobs that match the reader's filter, and so must its repair.
-  const filter = { ...group.flags, limit: [...new Set([...group.flags.limit, ...given.limit])], error: given.error, exact: true };
+  const { state, kind, job, step } = group.flags;
+  const filter = { state, kind, job, step, ...group.flags, limit: [...new Set([...group.flags.limit, ...given.limit])], error: given.error, exact: true };
   const head = h('div.head', groupSummary(group, isPartial), (group.jobs.length > 1 || isPartial) && bulkButtons(filter, 'all'));
   return h('article.card', { 'data-key': group.id }, head, rowsOf(group, parameters));
 }
