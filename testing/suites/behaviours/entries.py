@@ -43,7 +43,7 @@ def pays_once_beyond_its_receipt(program: Program, cause: str) -> Iterator[None]
 
 def changed_call_pays_once(program: Program) -> Iterator[None]:
     def failures() -> int:
-        timers = map(json.loads, program.cluster.ask("state", "timers", "--json").splitlines())
+        timers = map(json.loads, program.ask("timers", "--json").splitlines())
         return sum(timer["failures"] for timer in timers if timer["key"] == "stamped")
 
     program.outage("stamped").touch()
@@ -123,7 +123,7 @@ def number_keeps_its_digits(program: Program) -> None:
     program.edit("big", r'(big\\?":)0', rf"\g<1>{big}")
     with suppress(Loud):
         program.do("POST /accounts/big/add")
-    stored = program.cluster.ask("state", "get", "account", "big")
+    stored = program.ask("get", "account", "big")
     expect(str(big) in stored, f"the number has changed: {stored}")
 
 
@@ -140,7 +140,7 @@ def older_release_keeps_field(program: Program, part: str) -> Iterator[None]:
     yield
     with suppress(Loud):
         program.do(f"POST /profiles/{part}/set/name/zed")
-    lines = [json.loads(line) for line in program.cluster.ask("state", "export").splitlines()]
+    lines = [json.loads(line) for line in program.ask("export").splitlines()]
     [stored] = [line for line in lines if (line["kind"], line["key"], "part" in line) == ("profile", part, part == "row")]
     expect("a-at-b" in json.dumps(stored), f"the email is gone: {stored}")
 
@@ -151,7 +151,7 @@ def older_release_keeps_field_of_message(program: Program) -> Iterator[None]:
     program.do("POST /accounts/credit/credit")
     yield
     program.edit("credit", r'"due":\d+', '"due":1')
-    program.cluster.until("the message", lambda: program.cents("credit") > 1 or "credit" in program.cluster.ask("state", "messages"))
+    program.cluster.until("the message", lambda: program.cents("credit") > 1 or "credit" in program.ask("messages"))
     expect(program.cents("credit") in (1, 101), "the message was handled without its new field")
 
 
@@ -165,7 +165,7 @@ def recorded_reply_keeps_its_fields(program: Program) -> Iterator[None]:
 
 def rejection_is_reported(program: Program) -> Iterator[None]:
     program.do("POST /accounts/refuse/start/refuse")
-    program.cluster.until("the rejection", lambda: "refuse" in program.cluster.ask("state", "messages", "--rejected"))
+    program.cluster.until("the rejection", lambda: "refuse" in program.ask("messages", "--rejected"))
     yield
     yield
     program.cluster.until("the condition", lambda: "messages-rejected" in program.conditions())
@@ -177,7 +177,7 @@ def query_has_entity_without_terms(program: Program) -> Iterator[None]:
     yield
     # The first write declares the index.
     program.do("POST /profiles/short/set/note/xx")
-    program.cluster.until("the index", lambda: "long" in program.cluster.ask("state", "indexes", "--skipped"))
+    program.cluster.until("the index", lambda: "long" in program.ask("indexes", "--skipped"))
     with suppress(Loud):
         expect_equal(program.do("GET /find/note/x"), ["short", "long"], "the keys")
 
@@ -188,7 +188,7 @@ def query_notices_changed_function(program: Program) -> Iterator[None]:
             return "bob" in program.do("GET /find/name/B")
         except Loud:
             # A passing failure does not count.
-            return "bob" in program.cluster.ask("state", "indexes", "--skipped")
+            return "bob" in program.ask("indexes", "--skipped")
 
     yield
     program.do("POST /profiles/bob/set/name/Bob")

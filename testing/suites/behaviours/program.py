@@ -3,11 +3,12 @@
 import json
 import re
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import Any
 
 from ..client import Response, request
 from ..cluster import Cluster
-from ..commands import expect
+from ..commands import Argument, expect
 
 # The least that the proxy accepts.
 RECEIPT_SECONDS = 30
@@ -65,10 +66,21 @@ class Program:
     def conditions(self) -> str:
         return json.dumps(json.loads(self.node.probe("/status") or "{}").get("conditions"))
 
+    def ask(self, *words: Argument) -> str:
+        """The output of `funk state`. A command gives up after a second without an answer, which a busy machine can take."""
+
+        def attempt() -> CompletedProcess[str] | None:
+            done = self.cluster.attempt("state", *words)
+            return None if "no node could be reached" in done.stderr else done
+
+        done = self.cluster.until("a node that answers", attempt)
+        expect(done.returncode == 0, f"funk state {words}: {done.stdout}{done.stderr}")
+        return done.stdout
+
     def edit(self, key: str, pattern: str, replacement: str) -> None:
         """Edits an account or its messages, as an operator does."""
-        exported = self.cluster.ask("state", "get", "account", key) + self.cluster.ask("state", "messages", "account", key, "--json")
+        exported = self.ask("get", "account", key) + self.ask("messages", "account", key, "--json")
         lines, count = re.subn(pattern, replacement, exported)
         expect(count == 1, f"{pattern} matches {count} times in {lines}")
         (file := self.shared / f"{key}.jsonl").write_text(lines)
-        self.cluster.ask("state", "import", file)
+        self.ask("import", file)
