@@ -25,7 +25,7 @@ CLIENT = {"authorization": "ann", "x-forwarded-proto": "https"}
 def noted(kind: Kind, key: str, count: int) -> list[str]:
     with transaction(key, kind=kind) as entity:
         entity.commit()
-        return [entry.value for entry in islice(entity.log("notes", str).tail(), count)]
+        return [entry.value for entry in islice(entity.log("notes", str).tail(recheck=lambda: True), count)]
 
 
 def test_a_route_of_a_kind_has_its_own_entities_and_makes_no_call(server: Cluster, key: str) -> None:
@@ -226,7 +226,7 @@ def test_a_graceful_restart_stores_the_last_save_and_a_move_stops_the_job(monkey
         with transaction(key, kind=carts) as cart:
             cart.start_job("moving")
             cart.commit()
-            next(cart.log("notes", str).tail())
+            next(cart.log("notes", str).tail(recheck=lambda: True))
         with connect(f"ws{funk.url[4:]}/url/{key}/socket", proxy=None, open_timeout=60) as socket:
             socket.send("7")
             assert socket.recv() == "7"

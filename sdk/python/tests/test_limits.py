@@ -24,7 +24,7 @@ def run(key: str, job: str) -> Any:
 def first_note(key: str) -> str:
     with transaction(key, kind=queues) as queue:
         queue.commit()
-        return next(iter(queue.log("notes", str).tail())).value
+        return next(iter(queue.log("notes", str).tail(recheck=lambda: True))).value
 
 
 @pytest.mark.usefixtures("outside")

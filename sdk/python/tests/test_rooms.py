@@ -3,7 +3,7 @@
 import asyncio
 import resource
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -49,14 +49,20 @@ def test_a_reader_of_the_entity_that_it_has_created_ends_with_that_entity(key: s
 
 
 @pytest.mark.usefixtures("outside")
-def test_a_reader_of_an_empty_key_is_authorised_again_for_the_entity_that_appears(key: str) -> None:
+@pytest.mark.parametrize("has_access", [None, False, True])
+def test_a_reader_of_an_empty_key_is_authorised_again_for_the_entity_that_appears(key: str, monkeypatch: pytest.MonkeyPatch, has_access: bool | None) -> None:
+    def timeouts() -> Iterator[float]:
+        # The entity appears after the first request has found the key empty.
+        yield 0
+        post(key, "theirs")
+        yield 60
+
+    each = timeouts()
+    monkeypatch.setattr(_collections.Authorisation, "wait_timeout", lambda _: next(each))
     with transaction(key) as room:
-        posts = room.log("posts", str)
-    post(key, "theirs")
-    for read in (posts.wait, lambda: next(posts.tail()), lambda: next(posts.tail(recheck=lambda: False))):
-        with pytest.raises(LogEnded):
-            read()
-    assert next(posts.tail(recheck=lambda: True)).value == "theirs"
+        reading = room.log("posts", str).tail(recheck=None if has_access is None else lambda: has_access)
+    with nullcontext() if has_access else pytest.raises(LogEnded):
+        assert next(reading).value == "theirs"
 
 
 @pytest.mark.usefixtures("outside")

@@ -15,7 +15,7 @@ FORMS = pytest.mark.parametrize("form", ["task", "thread"])
 def noted(key: str, count: int) -> list[str]:
     with transaction(key, kind=flows) as flow:
         flow.commit()
-        return [entry.value for entry in islice(flow.log("notes", str).tail(), count)]
+        return [entry.value for entry in islice(flow.log("notes", str).tail(recheck=lambda: True), count)]
 
 
 def ended(key: str, job: str) -> tuple[list[str], list[str]]:

@@ -33,7 +33,7 @@ def notes(key: str, kind: Kind = trials) -> list[str]:
 def await_notes(kind: Kind, key: str, count: int) -> list[str]:
     with transaction(key, kind=kind) as entity:
         entity.commit()
-        return [entry.value for entry in islice(entity.log("notes", str).tail(), count)]
+        return [entry.value for entry in islice(entity.log("notes", str).tail(recheck=lambda: True), count)]
 
 
 @FORMS
