@@ -1,11 +1,11 @@
-// One node for all tests of a file.
+// One node for all tests of a file. PROGRAM_NODE may name another Node.js for its program.
 import { after, afterEach } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { Cluster } from 'funk-cluster/testing';
 
 export async function startCluster(program, flags, nodes = 1) {
   const cluster = await Cluster.start({
-    command: [process.execPath, program],
+    command: [process.env.PROGRAM_NODE ?? process.execPath, program],
     cwd: new URL('.', import.meta.url),
     flags,
     nodes,

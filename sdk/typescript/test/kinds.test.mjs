@@ -154,6 +154,7 @@ test('callbacks run after a commit, and only then', async () => {
 });
 
 test('a program waits for a log to grow', async () => {
+  await post('/cart/room/set', 'open');
   assert.deepEqual(await post('/cart/room/wait', { timeout: 0.05 }), []);
   await assert.rejects(post('/cart/room/wait', { isLocked: true }), /commit\(\) first/);
   const [waiting, tail] = [post('/cart/room/wait', {}), post('/keyless/tail', { key: 'room', count: 2 })];

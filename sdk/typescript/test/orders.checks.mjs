@@ -1,7 +1,6 @@
 // Indexes, steps and repeating timers. kinds.test.mjs runs these tests on its cluster.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { Client } from 'funk-cluster';
 import { until } from './cluster.mjs';
 
 const FRAMEWORKS = ['express', 'hono', 'fastify'];
@@ -16,7 +15,7 @@ export function testOrders(cluster) {
   const resultOf = (key) => until(async () => (await process(key, 'get'))?.result);
   const start = (key, ...job) => process(key, 'method', ['startJob', ...job]);
   const signal = (key, job, name, value, framework) => process(key, 'method', ['signalJob', job, name, value], framework);
-  const waits = (key, name) => until(async () => JSON.stringify((await new Client(cluster.console).get(`/entity?kind=process&key=${key}`)).job_statuses).includes(name));
+  const waits = (key, name) => until(async () => JSON.stringify((await (await fetch(`${cluster.console}/entity?kind=process&key=${key}`)).json()).job_statuses).includes(name));
 
   test('an index is built for the values of an older program, and repaired after its changes', async () => {
     await order('old', 'set', [{ status: 'built' }], 'old');

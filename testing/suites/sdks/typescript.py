@@ -112,8 +112,11 @@ def versions(copy: Copy, options: Options) -> None:
     copy.build()
     for version in VERSIONS:
         node = conda_environment(version) / "bin/node"
-        for name in ("values", "errors", "frameworks", "kinds", "releases"):
-            copy.run_test(name, {"FUNK_PROGRAM": options.funk}, node)
+        for name in ("values", "errors"):
+            copy.run_test(name, node=node)
+        # The test runner of Node 20.5 never runs a file's `after` hook while a cluster lives, so only the programs use that Node.
+        for name in ("frameworks", "kinds", "releases"):
+            copy.run_test(name, {"FUNK_PROGRAM": options.funk, "PROGRAM_NODE": node})
 
 
 def workflows(copy: Copy, options: Options) -> None:
