@@ -29,6 +29,7 @@ const LARGEST: usize = 2 << 20;
 
 pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.group("A call");
+    crate::typed::run(bench).await?;
     let words =
         "p99 of a call over one hop, tonic over TLS, a client's call, a node's, a local call";
     let lines =

@@ -30,6 +30,7 @@ mod processes;
 mod proposals;
 mod rollout;
 mod sidecar;
+mod typed;
 mod watcher;
 mod world;
 

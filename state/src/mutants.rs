@@ -5,6 +5,16 @@ funk::declare_mutants! {
     StoresAlteredState = "stores-altered-state",
     /// A write drops the stored fields that the program does not know (rule J4).
     DropsUnknownFields = "drops-unknown-fields",
+    /// An optional field that was renamed reads as empty (rule J3).
+    RenamedFieldIsEmpty = "renamed-field-is-empty",
+    /// A row is written without the fields that its type does not know (rule J4).
+    RowLosesFields = "row-loses-fields",
+    /// A durable message is handled without the fields that its type does not know (rule J5).
+    MessageLosesField = "message-loses-field",
+    /// A value is stored in the current version although it has `revert` (rule J6).
+    NeverReverts = "never-reverts",
+    /// An entity's replies and receipts have no form (rule J7).
+    ReplyWithoutForm = "reply-without-form",
     /// Each request has a lock of its own for an entity (rule E1).
     EntityUnlocked = "entity-unlocked",
     /// An entity is evicted before its last change is durable (rule E1).

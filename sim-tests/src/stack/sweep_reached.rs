@@ -110,6 +110,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills without a zone",
     "restores under load",
     "feeds that were compared with the store",
+    "values refused by another release",
     "imports under load",
     "imports repeated after a crash",
     "stores filled and emptied",

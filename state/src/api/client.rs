@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::call::DEFAULT_DEADLINE;
+use funk::internal::Form;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk::typed::Message;
@@ -23,6 +24,7 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_DEADLINE;
 use crate::wire::call_ids::CallIds;
 use crate::wire::causes::{Cause, DerivedCall};
+use crate::wire::message::{decode_reply, encode_message};
 use crate::wire::{Call, FOLLOW_MESSAGE, Follow, Identity, SERVICE, decode_response, encode};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
@@ -105,7 +107,8 @@ impl EntityClient {
             client: self.clone(),
             key: key.into(),
             name: M::name(),
-            message: crate::wire::message::encode_message(&message),
+            message: encode_message(&message),
+            form: Form::of(&message),
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
             handler: Execution::current(),
@@ -259,6 +262,7 @@ struct Envelope {
     key: Bytes,
     name: &'static str,
     message: Result<Bytes, Error>,
+    form: Form,
     deadline: Duration,
     idempotency_key: Option<Bytes>,
     /// Where the call was made. It may be awaited in another task.
@@ -362,7 +366,9 @@ impl Envelope {
             identity,
             chain,
         };
-        let request = || Request::key(self.key.clone(), body.encode());
+        // An owner of protocol version 8 ignores what follows the call.
+        let body = (body, self.form.trailer());
+        let request = || Request::key(self.key.clone(), encode(&body));
         self.client.send(request, self.deadline).await
     }
 }
@@ -372,14 +378,6 @@ impl<M: Message> IntoFuture for Ask<M> {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            match postcard::take_from_bytes(&self.0.send().await?) {
-                Ok((reply, [])) => Ok(reply),
-                _ => Err(Error::new(
-                    ErrorKind::ReplyLost,
-                    format!("the owner writes the reply to {} differently", M::name()),
-                )),
-            }
-        })
+        Box::pin(async move { decode_reply::<M>(&self.0.send().await?) })
     }
 }

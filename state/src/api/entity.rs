@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::client::{Ask, EntityClient};
-use crate::api::collections::{Readable, Writable, to_json};
+use crate::api::collections::{Readable, Writable, to_json, to_row};
 use crate::api::index::Derivations;
 use crate::api::job::VERSION;
 use crate::api::job::waits::Named;
@@ -43,7 +43,6 @@ pub struct Entity<T: EntityState> {
     value: T,
     /// The state as it is stored, and all else as the handler has left it.
     draft: Draft,
-    version: u32,
     is_state_changed: bool,
     is_changed: bool,
     execution: Arc<Execution>,
@@ -79,14 +78,17 @@ impl<T: EntityState> Entity<T> {
             .map_err(|error| execution.fail(error))?;
         let opened = execution.open(&schema.name, |draft| {
             let state = draft.content.state.as_ref();
-            let value = state.map(|state| schema.decode(draft.key(), state));
+            let decode = match draft.is_own {
+                true => json::decode_own::<T>,
+                false => json::decode::<T>,
+            };
+            let value = state.map(|state| schema.decode_with(draft.key(), state, decode));
             Ok((value.transpose()?.unwrap_or_default(), draft))
         });
         let (value, draft) = opened.await?;
         Ok(Self {
             value,
             draft,
-            version: schema.version,
             is_state_changed: false,
             is_changed: false,
             execution,
@@ -278,7 +280,13 @@ impl<T: EntityState> Entity<T> {
             shell.kinds.address(None, M::name(), notifies),
             key.as_ref(),
             delay,
-            |version| to_json(&message, version),
+            || {
+                to_row(
+                    shell.kinds.handler(M::name())?.schema.versions(),
+                    &message,
+                    None,
+                )
+            },
         );
     }
 
@@ -481,13 +489,13 @@ impl<T: EntityState> Drop for Entity<T> {
                 .is_state_changed
                 .then(|| std::mem::take(&mut self.value));
             let draft = self.draft.take();
-            let version = self.version;
+            let schema = self.execution.shell.kinds.schema::<T>().cloned();
             let indexes = self.execution.shell.kinds.derivations::<T>();
             Box::new(move || match value {
                 None => Ok(draft),
                 Some(value) => {
                     let encoded = catch_unwind(AssertUnwindSafe(|| {
-                        encode(&value, draft, version, indexes.as_deref())
+                        encode(&value, draft, schema?.versions(), indexes.as_deref())
                     }));
                     encoded.unwrap_or_else(|_| panicked())
                 }
@@ -500,30 +508,28 @@ impl<T: EntityState> Drop for Entity<T> {
 fn encode<T: EntityState>(
     value: &T,
     mut draft: Draft,
-    version: u32,
+    versions: json::Versions<'_>,
     indexes: Option<&Derivations<T>>,
 ) -> Result<Draft, Error> {
-    let foreign = draft
-        .content
-        .state
-        .as_ref()
-        .filter(|stored| !draft.is_own && stored.version == version);
-    let encoded = json::encode(value, foreign.map(|stored| &*stored.data));
-    let (data, is_own) = encoded.map_err(|problem| {
+    let stored = draft.content.state.as_ref();
+    let foreign = stored.filter(|stored| !draft.is_own && stored.version == versions.current);
+    let encoded =
+        json::encode(value, foreign.map(|stored| &*stored.data)).and_then(|(json, is_own)| {
+            Ok((versions.store(value, json, stored, json::decode)?, is_own))
+        });
+    let (state, is_own) = encoded.map_err(|problem| {
         tracing::warn!(
             state = std::any::type_name::<T>(),
             "a state cannot be stored: {problem:#}"
         );
         Error::invalid(format!("the state cannot be stored as JSON: {problem}"))
     })?;
-    // Without the spare capacity, which the memory budget would not see.
-    let data = data.into_boxed_slice().into();
     draft.is_own = is_own;
     let may_skip = |index: &str, version| draft.content.lacks_terms(index, version);
     let derived = indexes
         .map(|indexes| indexes.derive(value, &may_skip))
         .transpose()?;
-    draft.content.state = Some(State { version, data });
+    draft.content.state = Some(state);
     draft.content.set_derived(derived.unwrap_or_default());
     Ok(draft)
 }

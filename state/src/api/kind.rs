@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use funk::internal::decode_checked;
 use funk::transport::BoxFuture;
 use funk::typed::Message;
 use funk_history::trace::{self, Source};
@@ -22,12 +23,13 @@ use crate::api::job::handlers::Jobs;
 use crate::api::job::unread::{self, UnreadSignal};
 use crate::api::repeat::Repeat;
 use crate::api::snapshot::Snapshot;
-use crate::format::json::{self, Problem};
+use crate::format::json::{self, Decode, Problem, Versions};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::format::steps::IfUnread;
 use crate::shell::execution::Returned;
 use crate::shell::registry::{
-    Fire, Handle, Handled, Handler, OnRejected, OnUnread, Registered, Registry, Schedule, Schema,
+    Asked, Fire, Handle, Handled, Handler, OnRejected, OnUnread, Registered, Registry, Schedule,
+    Schema,
 };
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
@@ -48,7 +50,21 @@ impl Schema {
             name: name.to_owned(),
             version: 1,
             migrate: None,
+            revert: None,
         }
+    }
+
+    pub(crate) fn versions(&self) -> Versions<'_> {
+        Versions {
+            current: self.version,
+            migrate: self.migrate.as_deref(),
+            revert: self.revert.as_deref(),
+        }
+    }
+
+    fn set_revert(&mut self, revert: Box<json::Revert>) {
+        assert!(self.version > 1, "`revert` follows a version of at least 2");
+        self.revert = Some(revert);
     }
 
     pub(crate) fn decode<T: EntityState>(
@@ -56,22 +72,25 @@ impl Schema {
         key: &RecordKey,
         state: &State,
     ) -> Result<T, Error> {
-        self.read(state.version, &state.data).map_err(|problem| {
-            let what = format!("{key}, version {}, cannot be read", state.version);
-            tracing::warn!("{what}: {problem:#}");
-            Error::new(ErrorKind::Unreadable, format!("{what}: {problem}"))
-        })
+        self.decode_with(key, state, json::decode)
     }
 
-    fn read<T: EntityState>(&self, version: u32, data: &[u8]) -> Result<T, Problem> {
-        match &self.migrate {
-            _ if version == BYTES_VERSION => Err(json::Reason::Bytes.into()),
-            _ if version == self.version => json::decode(data),
-            Some(migrate) if version < self.version => {
-                json::migrate(data, |old| migrate(version, old))
-            }
-            _ => Err(json::Reason::Newer(self.version).into()),
-        }
+    pub(crate) fn decode_with<T>(
+        &self,
+        key: &RecordKey,
+        state: &State,
+        decode: Decode<T>,
+    ) -> Result<T, Error> {
+        self.read(state.version, &state.data, decode)
+            .map_err(|problem| {
+                let what = format!("{key}, version {}, cannot be read", state.version);
+                tracing::warn!("{what}: {problem:#}");
+                Error::new(ErrorKind::Unreadable, format!("{what}: {problem}"))
+            })
+    }
+
+    fn read<T>(&self, version: u32, data: &[u8], decode: Decode<T>) -> Result<T, Problem> {
+        decode(&self.versions().upgrade(version, data)?)
     }
 }
 
@@ -143,6 +162,10 @@ impl<T: EntityState> Kind<T> {
     ///
     /// Added fields need no new version. Inside an option, a variant or a collection they need `#[serde(default)]`.
     ///
+    /// A number that a `Value` would round appears as `{"$json": "DIGITS"}`, and is stored with those digits wherever `migrate` puts it.
+    ///
+    /// An older release cannot read what this one stores. To be able to roll back, add [`revert`](Self::revert) for one release.
+    ///
     /// # Panics
     ///
     /// If `version` is 0.
@@ -157,14 +180,42 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
+    /// Stores states in the version before the [current](Self::version) one, so that the previous release can still read them. `revert`
+    /// gets the current JSON, and returns that version's. Remove it in the next release, which can then be rolled back to this one.
+    ///
+    /// A write fails if the migration does not restore the state from that JSON. A state that is stored in the current version stays in it.
+    ///
+    /// ```
+    /// use serde_json::json;
+    ///
+    /// #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// struct Account { cents: u64 }
+    ///
+    /// let accounts = funk_state::Kind::<Account>::new("account")
+    ///     .version(2, |_, old| Ok(json!({"cents": old["balance"]})))
+    ///     .revert(|new| Ok(json!({"balance": new["cents"]})));
+    /// assert_eq!(accounts.check_sample(1, r#"{"balance":500}"#)?.cents, 500);
+    /// # Ok::<(), funk_state::Error>(())
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Unless it follows a version of at least 2.
+    pub fn revert(
+        mut self,
+        revert: impl Fn(Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.schema.set_revert(Box::new(revert));
+        self
+    }
+
     /// For your tests: reads a stored state as a node would, checks that it can be stored again, and returns it.
     ///
     /// Keep samples from each release, such as `version` and `state` from lines of `funk state export`.
     ///
     /// # Errors
     ///
-    /// If a node could not read or store it. Also if it has the current version and a field that the type does not read: after a
-    /// rename, an optional field would silently be empty. Unlike a node's errors, these may quote the sample.
+    /// If a node could not read or store it. Also if it has the current version and a field that the type does not read. Unlike a node's errors, these may quote the sample.
     ///
     /// ```
     /// #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -178,12 +229,19 @@ impl<T: EntityState> Kind<T> {
     pub fn check_sample(&self, version: u32, json: &str) -> Result<T, Error> {
         let checked = self
             .schema
-            .read(version, json.as_bytes())
+            .read(version, json.as_bytes(), json::decode::<T>)
             .and_then(|state| {
                 if version == self.schema.version {
                     json::check_all_known::<T>(json.as_bytes())?;
                 }
-                json::encode(&state, None).map(|_| state)
+                let (encoded, _) = json::encode(&state, None)?;
+                let stored = State {
+                    version,
+                    data: Bytes::new(),
+                };
+                let versions = self.schema.versions();
+                versions.store(&state, encoded, Some(&stored), json::decode)?;
+                Ok(state)
             });
         checked.map_err(|problem| Error::new(ErrorKind::Unreadable, format!("{problem:#}")))
     }
@@ -194,7 +252,7 @@ impl<T: EntityState> Kind<T> {
     ///
     /// [`ErrorKind::Unreadable`] if it has a newer version, or is not of this type.
     pub fn read(&self, value: &crate::types::feed::Value) -> Result<T, Error> {
-        let state = self.schema.read(value.version, &value.data);
+        let state = self.schema.read(value.version, &value.data, json::decode);
         state.map_err(|problem| Error::new(ErrorKind::Unreadable, problem.to_string()))
     }
 
@@ -243,10 +301,10 @@ impl<T: EntityState> Kind<T> {
             let handler = handler.clone();
             Box::pin(async move {
                 let rejected = Rejected {
-                    message: from_json(
+                    message: from_json::<M, _>(
                         &notice.message.body,
-                        schema.version,
-                        schema.migrate.as_ref(),
+                        schema.versions(),
+                        json::decode_entry,
                     )?,
                     key: notice.receiver.routing_key().unwrap_or_default(),
                     reason: notice.reason,
@@ -272,14 +330,30 @@ impl<T: EntityState> Kind<T> {
         migrate: impl Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'static,
     ) -> Self {
         assert!(version != BYTES_VERSION, "versions start at 1");
-        let found = self
-            .handlers
-            .iter_mut()
-            .find(|(name, _)| *name == M::name());
-        let (_, handler) = found.expect("`message_version` follows the `on` of its message");
-        handler.schema.version = version;
-        handler.schema.migrate = Some(Box::new(migrate));
+        let schema = self.message_schema::<M>();
+        schema.version = version;
+        schema.migrate = Some(Box::new(migrate));
         self
+    }
+
+    /// Sends a durable message in the previous version, as [`revert`](Self::revert) stores the state.
+    ///
+    /// # Panics
+    ///
+    /// Unless it follows a [`message_version`](Self::message_version) of at least 2.
+    pub fn message_revert<M: Message>(
+        mut self,
+        revert: impl Fn(Value) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.message_schema::<M>().set_revert(Box::new(revert));
+        self
+    }
+
+    fn message_schema<M: Message>(&mut self) -> &mut Schema {
+        let mut handlers = self.handlers.iter_mut();
+        let found = handlers.find(|(name, _)| *name == M::name());
+        let (_, handler) = found.expect("`message_version` follows the `on` of its message");
+        &mut handler.schema
     }
 
     /// Declares an index. `terms` returns those of a state: none, one or several, as an array, an `Option` or a `Vec`. They are committed
@@ -556,15 +630,16 @@ where
     H: Fn(T, M) -> F + Send + Sync,
     F: Future<Output = M::Reply> + Send,
 {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>> {
+    fn call<'a>(&'a self, asked: Asked<'a>) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
-            let Ok((message, [])) = postcard::take_from_bytes::<M>(message) else {
-                return Err(Error::invalid(format!(
-                    "the owner reads {} differently; rename a message whose fields change, and check its `try_from` and `deserialize_with`",
+            let message = decode_checked::<M>(asked.bytes, asked.form).map_err(|reason| {
+                Error::invalid(format!(
+                    "the owner reads {} differently: {reason}",
                     M::name()
-                )));
-            };
-            let reply = encode_reply::<M>(&(self.handler)(T::get().await?, message).await)?;
+                ))
+            })?;
+            let reply = (self.handler)(T::get().await?, message).await;
+            let reply = encode_reply::<M>(&reply, asked.adds_form)?;
             Error::check_size(
                 "the reply's size in bytes",
                 reply.len(),
@@ -586,7 +661,12 @@ where
         message: State,
     ) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async move {
-            let message = from_json::<M>(&message, schema.version, schema.migrate.as_ref())?;
+            // A migration may leave the fields that the type has dropped.
+            let decode = match message.version == schema.version {
+                true => json::decode_message::<M>,
+                false => json::decode_entry::<M>,
+            };
+            let message = from_json::<M, _>(&message, schema.versions(), decode)?;
             let reply = (self.handler)(T::get().await?, message).await;
             if self.can_fail && is_err(&reply) {
                 let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
@@ -654,16 +734,13 @@ impl Registry {
         });
     }
 
-    pub(crate) fn schema<T: 'static>(&self) -> Result<&Schema, Error> {
+    pub(crate) fn schema<T: 'static>(&self) -> Result<&Arc<Schema>, Error> {
         let missing = || {
             Error::invalid(format!(
                 "{} is not registered; add it with `App::kind` or `EntitiesBuilder::kind`",
                 type_name::<T>()
             ))
         };
-        self.schemas
-            .get(&TypeId::of::<T>())
-            .and_then(|schema| schema.downcast_ref())
-            .ok_or_else(missing)
+        self.schemas.get(&TypeId::of::<T>()).ok_or_else(missing)
     }
 }

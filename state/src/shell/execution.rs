@@ -112,7 +112,7 @@ impl Reply for Returned {
     /// The reply to a call is binary, but its texts can be read.
     fn failure(&self) -> String {
         let (Self::Success(reply) | Self::Failure(reply)) = self;
-        String::from_utf8_lossy(reply)
+        String::from_utf8_lossy(funk::internal::Form::split(reply).0)
             .replace(char::is_control, " ")
             .trim()
             .to_owned()

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::{Form, find_by_message_name};
 use funk::transport::BoxFuture;
-use serde_json::Value;
 
 use super::Shell;
 use super::execution::{Request, Returned};
@@ -15,6 +15,7 @@ use super::transaction::access::Address;
 use super::transaction::attempt::Attempt;
 use crate::engine::Due;
 use crate::format::index::{Derived, IndexId};
+use crate::format::json::{Migrate, Revert};
 use crate::format::record::{Content, PROXY_KIND, RecordKey, State};
 use crate::format::rejected::Notice;
 use crate::format::repeat::Rule;
@@ -38,9 +39,6 @@ pub(crate) type OnRejected =
 pub(crate) type OnUnread = dyn Fn(String) -> Handled + Send + Sync;
 type Check = dyn Fn(&RecordKey, &Content) -> Result<(), Error> + Send + Sync;
 
-type Migrate =
-    dyn Fn(u32, Value) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> + Send + Sync;
-
 /// Work that no client waits for.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -59,7 +57,8 @@ pub type Pace = dyn Fn(Background) -> BoxFuture<'static, Box<dyn Send>> + Send +
 pub(crate) struct Schema {
     pub(crate) name: String,
     pub(crate) version: u32,
-    pub(crate) migrate: Option<Box<Migrate>>,
+    pub(crate) migrate: Option<Box<Migrate<'static>>>,
+    pub(crate) revert: Option<Box<Revert>>,
 }
 
 pub(crate) struct Handler {
@@ -71,9 +70,19 @@ pub(crate) struct Handler {
     pub(crate) handle: Box<dyn Handle>,
 }
 
+/// A typed message that a caller has sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Asked<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// A caller of protocol version 8 gives none.
+    pub(crate) form: Option<Form>,
+    /// Whether the reply gets its form too. A receipt stores it, so no owner of protocol version 8 may follow.
+    pub(crate) adds_form: bool,
+}
+
 /// A handler of messages without its types. Unlike a closure's, its future can borrow it.
 pub(crate) trait Handle: Send + Sync {
-    fn call<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>>;
+    fn call<'a>(&'a self, message: Asked<'a>) -> BoxFuture<'a, Result<Returned, Error>>;
 
     /// The same for a durable message. In place of a reply there is the reason of a failure.
     fn deliver<'a>(
@@ -154,9 +163,9 @@ pub(crate) struct Registry {
     /// Asks the proxy's program for its handlers of changes.
     pub(crate) discover_handlers: Option<Box<Discover>>,
     kinds: BTreeMap<String, Registered>,
-    /// How each type of state is read and written. Only the typed API looks inside.
-    pub(crate) schemas: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
-    /// The same for the indexes of each type that has any.
+    /// How each type of state is read and written.
+    pub(crate) schemas: BTreeMap<TypeId, Arc<Schema>>,
+    /// The indexes of each type that has any. Only the typed API looks inside.
     pub(crate) derivations: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
     /// By kind.
     pub(crate) indexers: BTreeMap<String, Indexer>,
@@ -272,12 +281,12 @@ impl Registry {
                 "the owner has no handler for {message:?}; add one with `Kind::on`"
             ))
         };
-        self.handlers.get(message).ok_or_else(missing)
+        find_by_message_name(&self.handlers, message).ok_or_else(missing)
     }
 
     pub(crate) fn on_rejected(&self, kind: &str, message: &str) -> Option<&OnRejected> {
         let handlers = self.rejections.get(self.registered_as(kind))?;
-        handlers.get(message).map(Box::as_ref)
+        find_by_message_name(handlers, message).map(Box::as_ref)
     }
 
     pub(crate) fn on_unread(&self, kind: &str) -> Option<&OnUnread> {
@@ -310,7 +319,6 @@ impl Registry {
         Ok(Address {
             kind: kind.unwrap_or(&handler.kind),
             name,
-            version: handler.schema.version,
             notifies,
         })
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Codec, Migrate, Readable, Writable};
+use super::{Codec, Migrate, Readable, Revert, Writable};
 use crate::shell::transaction::access::Span;
 use crate::types::error::Error;
 use crate::types::position::{Entry, Position};
@@ -75,6 +75,16 @@ impl<T> Log<T> {
         self
     }
 
+    /// Stores entries in the previous version, as [`Kind::revert`](crate::Kind::revert) does.
+    ///
+    /// # Panics
+    ///
+    /// Unless it follows a [`version`](Self::version) of at least 2.
+    pub const fn revert(mut self, revert: Revert) -> Self {
+        self.codec.set_revert(revert);
+        self
+    }
+
     /// A log of the same type with a name that is known only at run time.
     pub fn named(&self, name: impl Into<String>) -> Self {
         Self {
@@ -85,7 +95,9 @@ impl<T> Log<T> {
 
     /// Appends an entry. Subscribers get it once it is durable.
     pub fn append(&self, entity: &mut impl Writable, value: &T) -> Position {
-        entity.writer().append(&self.name, self.codec.encode(value))
+        entity
+            .writer()
+            .append(&self.name, self.codec.encode(value, None))
     }
 
     /// The indexes of the entries that the log has.

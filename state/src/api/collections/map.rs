@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Codec, Migrate, Readable, Writable};
+use super::{Codec, Migrate, Readable, Revert, Writable};
 use crate::format::keys::successor;
 use crate::types::error::Error;
 use crate::types::items::Items;
@@ -73,6 +73,16 @@ impl<T> Map<T> {
         self
     }
 
+    /// Stores rows in the previous version, as [`Kind::revert`](crate::Kind::revert) does.
+    ///
+    /// # Panics
+    ///
+    /// Unless it follows a [`version`](Self::version) of at least 2.
+    pub const fn revert(mut self, revert: Revert) -> Self {
+        self.codec.set_revert(revert);
+        self
+    }
+
     /// A map of the same type with a name that is known only at run time.
     pub fn named(&self, name: impl Into<String>) -> Self {
         Self {
@@ -105,8 +115,16 @@ impl<T> Map<T> {
     ) -> Result<Vec<(Bytes, T)>, Error> {
         let rows = entity.reader().items(&self.name, &items, limit).await?;
         rows.into_iter()
-            .map(|(item, row)| Ok((item, self.codec.decode(&row)?)))
+            .map(|(item, row)| Ok((item.clone(), self.decode(entity, &item, &row)?)))
             .collect()
+    }
+
+    fn decode(&self, entity: &impl Readable, item: &[u8], row: &Bytes) -> Result<T, Error> {
+        let (value, stored) = self.codec.decode_for_update(row)?;
+        if let Some(stored) = stored {
+            entity.reader().remember(&self.name, item, stored);
+        }
+        Ok(value)
     }
 
     /// The number of rows. It reads only those that this handler has changed.
@@ -118,11 +136,13 @@ impl<T> Map<T> {
         }
     }
 
-    /// Adds or replaces a row.
+    /// Adds or replaces a row. If this handler has read it, it keeps the fields that `T` does not know.
     pub fn put(&self, entity: &mut impl Writable, item: impl AsRef<[u8]>, value: &T) {
-        entity
-            .writer()
-            .put(&self.name, item.as_ref(), Some(self.codec.encode(value)));
+        let (mut writer, item) = (entity.writer(), item.as_ref());
+        let row = self
+            .codec
+            .encode(value, writer.remembered(&self.name, item).as_ref());
+        writer.put(&self.name, item, Some(row));
     }
 
     /// Deletes a row, if it exists.

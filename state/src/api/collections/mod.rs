@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::api::kind::BoxError;
-use crate::format::json;
+use crate::format::json::{self, Decode, Problem, Versions};
 use crate::format::record::{BYTES_VERSION, State};
 use crate::shell::transaction::access;
 use crate::types::error::{Error, ErrorKind};
@@ -27,13 +27,17 @@ pub trait Readable: access::Read {}
 pub trait Writable: access::Write {}
 
 type Migrate = fn(u32, Value) -> Result<Value, BoxError>;
+type Revert = fn(Value) -> Result<Value, BoxError>;
 
 /// How the values of a collection are stored.
 pub(crate) struct Codec<T> {
     version: u32,
     migrate: Option<Migrate>,
-    write: fn(&T, u32) -> Result<State, Error>,
-    read: fn(&Self, State) -> Result<T, Error>,
+    revert: Option<Revert>,
+    /// Also gets the row that the value replaces, if `read` has asked for that.
+    write: fn(Versions<'_>, &T, Option<&State>) -> Result<State, Error>,
+    /// Also returns whether a write can do without the stored row.
+    read: fn(Versions<'_>, &State) -> Result<(T, bool), Error>,
 }
 
 impl<T> Clone for Codec<T> {
@@ -48,8 +52,16 @@ impl<T: Serialize + DeserializeOwned> Codec<T> {
     const JSON: Self = Self {
         version: 1,
         migrate: None,
-        write: to_json,
-        read: |codec, stored| from_json(&stored, codec.version, codec.migrate),
+        revert: None,
+        write: to_row,
+        read: |versions, stored| {
+            let (value, is_known) = from_json::<T, _>(stored, versions, json::decode_row)?;
+            let is_migrated = stored.version != versions.current;
+            Ok((
+                value,
+                is_migrated || (is_known && versions.revert.is_none()),
+            ))
+        },
     };
 }
 
@@ -57,13 +69,14 @@ impl Codec<Bytes> {
     const BYTES: Self = Self {
         version: BYTES_VERSION,
         migrate: None,
-        write: |data, version| {
+        revert: None,
+        write: |_, data, _| {
             Ok(State {
-                version,
+                version: BYTES_VERSION,
                 data: data.clone(),
             })
         },
-        read: |_, stored| Ok(stored.data),
+        read: |_, stored| Ok((stored.data.clone(), true)),
     };
 }
 
@@ -77,12 +90,35 @@ impl<T> Codec<T> {
         self.migrate = Some(migrate);
     }
 
-    fn encode(&self, value: &T) -> Result<State, Error> {
-        (self.write)(value, self.version)
+    const fn set_revert(&mut self, revert: Revert) {
+        assert!(
+            self.version > 1,
+            "`revert` follows a `version` of at least 2"
+        );
+        self.revert = Some(revert);
+    }
+
+    fn versions(&self) -> Versions<'_> {
+        Versions {
+            current: self.version,
+            migrate: self.migrate.as_ref().map(|migrate| migrate as _),
+            revert: self.revert.as_ref().map(|revert| revert as _),
+        }
+    }
+
+    fn encode(&self, value: &T, replaced: Option<&State>) -> Result<State, Error> {
+        (self.write)(self.versions(), value, replaced)
+    }
+
+    /// Also returns the row, if its replacement must keep its unknown fields or its version (rules J4 and J6).
+    fn decode_for_update(&self, row: &Bytes) -> Result<(T, Option<State>), Error> {
+        let stored = State::of_row(row)?;
+        let (value, is_replaceable) = (self.read)(self.versions(), &stored)?;
+        Ok((value, (!is_replaceable).then_some(stored)))
     }
 
     pub(crate) fn decode(&self, row: &Bytes) -> Result<T, Error> {
-        (self.read)(self, State::of_row(row)?)
+        self.decode_for_update(row).map(|(value, _)| value)
     }
 }
 
@@ -90,33 +126,35 @@ pub(crate) fn to_json<T: Serialize + DeserializeOwned>(
     value: &T,
     version: u32,
 ) -> Result<State, Error> {
-    let invalid = |problem| {
+    to_row(Versions::only(version), value, None)
+}
+
+/// Encodes a row or a message.
+pub(crate) fn to_row<T: Serialize + DeserializeOwned>(
+    versions: Versions<'_>,
+    value: &T,
+    replaced: Option<&State>,
+) -> Result<State, Error> {
+    let invalid = |problem: Problem| {
         Error::invalid(format!(
             "{} cannot be stored as JSON: {problem}",
             std::any::type_name::<T>()
         ))
     };
-    Ok(State {
-        version,
-        data: json::encode_plain(value).map_err(invalid)?.into(),
-    })
+    let replaced = replaced.filter(|row| row.version == versions.current);
+    json::encode_row(value, replaced.map(|row| &*row.data))
+        .and_then(|json| versions.store(value, json, replaced, json::decode_entry))
+        .map_err(invalid)
 }
 
-pub(crate) fn from_json<T: DeserializeOwned>(
+/// Errors name the type `T`, which `decode` returns or contains.
+pub(crate) fn from_json<T, R>(
     stored: &State,
-    version: u32,
-    migrate: Option<impl Fn(u32, Value) -> Result<Value, BoxError>>,
-) -> Result<T, Error> {
-    let value = match migrate {
-        _ if stored.version == BYTES_VERSION => Err(json::Reason::Bytes.into()),
-        _ if stored.version == version => json::decode_plain(&stored.data),
-        Some(migrate) if stored.version < version => {
-            json::convert(&stored.data, |old| migrate(stored.version, old))
-                .and_then(|new| json::decode_plain(&new))
-        }
-        _ => Err(json::Reason::Newer(version).into()),
-    };
-    value.map_err(|problem| {
+    versions: Versions<'_>,
+    decode: Decode<R>,
+) -> Result<R, Error> {
+    let json = versions.upgrade(stored.version, &stored.data);
+    json.and_then(|json| decode(&json)).map_err(|problem| {
         let name = std::any::type_name::<T>();
         Error::new(
             ErrorKind::Unreadable,

@@ -19,13 +19,13 @@ use bytes::Bytes;
 use funk::typed::Message;
 use funk_history::trace::{Handler, Source, Trace};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use crate::api::client::{Ask, EntityClient};
 use crate::api::collections::from_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
+use crate::format::json::{self, Decode, Migrate, Versions};
 use crate::format::record::{RecordKey, State};
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Reply, Request};
@@ -36,17 +36,12 @@ use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use branches::Branches;
 use errors::ErrorTypes;
-use options::Migrate;
 
 /// The version of signals, and of the results of jobs. The result of a step has the version of its job.
 pub(super) const VERSION: u32 = 1;
 
 fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
-    from_json(
-        stored,
-        VERSION,
-        None::<fn(u32, Value) -> Result<Value, BoxError>>,
-    )
+    from_json::<R, _>(stored, Versions::only(VERSION), json::decode_plain)
 }
 
 /// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
@@ -331,16 +326,21 @@ impl Run {
     }
 
     /// Reads the result of a step. One of a later version of the job is unreadable.
-    fn decode_result<R: DeserializeOwned>(
+    fn decode_result<R>(
         &self,
         stored: &State,
         migrate: Option<&Migrate<'_>>,
+        decode: Decode<R>,
     ) -> Result<R, Error> {
         let version = match migrate {
             Some(_) => self.version,
             None => self.version.min(stored.version),
         };
-        from_json(stored, version, migrate)
+        let versions = Versions {
+            migrate,
+            ..Versions::only(version)
+        };
+        from_json::<R, _>(stored, versions, decode)
     }
 
     /// Inside [`Job::update`], whatever needs the entity's lock would wait for itself.

@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use crate::api::kind::BoxError;
 use crate::engine::jobs::tries::Plan;
+use crate::format::json::Migrate;
 use crate::types::retry::{Retry, RetryPolicy};
 use crate::types::step_limit::Limit;
 
 type Decide<'a> = dyn Fn(&BoxError, u32) -> Retry + Send + Sync + 'a;
-pub(super) type Migrate<'a> = dyn Fn(u32, Value) -> Result<Value, BoxError> + Send + Sync + 'a;
 
 /// Controls one step. See [`Job::step_with_options`](crate::Job::step_with_options).
 ///

@@ -17,6 +17,7 @@ use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::tries::Plan;
+use crate::format::json;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
 use crate::lock;
@@ -154,7 +155,9 @@ impl<T: EntityState> Job<T> {
     {
         let run = &*self.run;
         if let Some(stored) = run.replayed_step(name).await {
-            return Ok(run.or_abort(run.decode_result(&stored, None)).await);
+            return Ok(run
+                .or_abort(run.decode_result(&stored, None, json::decode_entry))
+                .await);
         }
         let _open = run.open_step(name).await?;
         let mut failure = None;
@@ -165,7 +168,13 @@ impl<T: EntityState> Job<T> {
                 .begin_step(&run.attempt, name, Caller::Urgent, None)
                 .await?
             {
-                Step::Done(stored) => return Ok(Update::Stored(run.decode_result(&stored, None)?)),
+                Step::Done(stored) => {
+                    return Ok(Update::Stored(run.decode_result(
+                        &stored,
+                        None,
+                        json::decode_entry,
+                    )?));
+                }
                 Step::Failed(error) => return Ok(Update::Failed(error)),
                 Step::New(..) | Step::Pending => {}
             }
@@ -219,7 +228,7 @@ impl<T: EntityState> Job<T> {
                 .job_row(self.name(), &step_row(step))
                 .await?
                 .as_ref()
-                .map(|stored| self.run.decode_result(stored, None))
+                .map(|stored| self.run.decode_result(stored, None, json::decode_plain))
                 .transpose()
         };
         read.await.map_err(|error| attempt.excuse(error))
@@ -309,7 +318,8 @@ impl Run {
     {
         let has_options = options.is_some();
         let options = options.unwrap_or_default();
-        let decode = |stored| self.decode_result(&stored, options.migrate.as_deref());
+        let decode =
+            |stored| self.decode_result(&stored, options.migrate.as_deref(), json::decode_entry);
         if let Some(stored) = self.replayed_step(name).await {
             return Ok(self.or_abort(decode(stored)).await);
         }

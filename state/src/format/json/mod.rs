@@ -1,6 +1,6 @@
 //! States as JSON: they read back as they were written, and programs with different fields can take turns with one entity.
 //!
-//! `docs/building/entity-types.md` has the rules J1 to J4. A state that this program has written needs only serde_json and `shape`.
+//! `docs/building/entity-types.md` has the rules J1 to J6. A state that this program has written needs only serde_json and `shape`.
 
 mod lists;
 mod problem;
@@ -10,23 +10,33 @@ mod shape;
 mod tests;
 mod tree;
 mod unknown;
+mod versions;
 
 use std::collections::VecDeque;
 
 use serde::de::DeserializeOwned;
 use serde::{Serialize, de, ser};
-use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
 use problem::Step;
 pub(crate) use problem::{Problem, Reason};
 use shape::Mode;
 use tree::Node;
 use unknown::Finder;
+pub(crate) use versions::{Decode, Migrate, Revert, Versions};
 
 use crate::mutants::{Mutant, mutated};
 
 /// Decodes a state (rules J2 and J3).
 pub(crate) fn decode<T: Serialize + DeserializeOwned + Default>(json: &[u8]) -> Result<T, Problem> {
+    let state = decode_own(json)?;
+    check_not_renamed(&state, json, default_of::<T>).map(|_| state)
+}
+
+/// Decodes a state without a search for renamed optional fields, which one that this program has written cannot have.
+pub(crate) fn decode_own<T: Serialize + DeserializeOwned + Default>(
+    json: &[u8],
+) -> Result<T, Problem> {
     if let Ok(state) = serde_json::from_slice(json) {
         return Ok(state);
     }
@@ -42,33 +52,39 @@ pub(crate) fn decode<T: Serialize + DeserializeOwned + Default>(json: &[u8]) -> 
         for name in object.keys().filter(|name| !known.contains_key(*name)) {
             // The default would hide the loss of a value.
             if finder.is_unknown(object, name)? {
-                return Err(Problem::at(path, Reason::Renamed(added))
-                    .caused_by(format_args!("{name:?} is unknown")));
+                return Err(Problem::renamed(path, added, name));
             }
         }
     }
     Ok(state)
 }
 
-/// Decodes a state of an older version.
-pub(crate) fn migrate<T: Serialize + DeserializeOwned + Default, E: std::fmt::Display>(
+/// Decodes a row or a step's result (rule J3). Also returns whether it has no field that `T` does not know.
+pub(crate) fn decode_row<T: Serialize + DeserializeOwned>(
     json: &[u8],
-    convert: impl FnOnce(Value) -> Result<Value, E>,
-) -> Result<T, Problem> {
-    decode(&self::convert(json, convert)?)
+) -> Result<(T, bool), Problem> {
+    let row = decode_plain(json)?;
+    check_not_renamed(&row, json, no_default).map(|is_known| (row, is_known))
 }
 
-/// Passes JSON through a migration.
-pub(crate) fn convert<E: std::fmt::Display>(
-    json: &[u8],
-    convert: impl FnOnce(Value) -> Result<Value, E>,
-) -> Result<Vec<u8>, Problem> {
-    let old = serde_json::from_slice(json).map_err(<Problem as de::Error>::custom)?;
-    let new = convert(old).map_err(|error| Problem::from(Reason::Migration).caused_by(error))?;
-    to_json(&new)
+/// Like [`decode_row`], for a value that is not written back.
+pub(crate) fn decode_entry<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, Problem> {
+    decode_row(json).map(|(entry, _)| entry)
 }
 
-/// Decodes a row or a message. It has no default to take missing fields from.
+/// Decodes a durable message, unless `T` would ignore a part of its content (rule J5).
+pub(crate) fn decode_message<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, Problem> {
+    let message = decode_plain(json)?;
+    let find = |known: &Node<'_>| Ok(known.find_ignored_if(|field| field.text != "null"));
+    match with_unknown_fields(&message, json, no_default, find)?.flatten() {
+        Some(path) if !mutated(Mutant::MessageLosesField) => {
+            Err(Problem::at(path, Reason::UnknownInMessage))
+        }
+        _ => Ok(message),
+    }
+}
+
+/// Decodes a value as serde_json does, with the path of an error.
 pub(crate) fn decode_plain<T: DeserializeOwned>(json: &[u8]) -> Result<T, Problem> {
     serde_json::from_slice(json).map_err(|error| {
         let located = Node::parse(json).and_then(|tree| read::<T>(&tree)).err();
@@ -87,6 +103,26 @@ pub(crate) fn encode<T>(state: &T, stored: Option<&[u8]>) -> Result<(Vec<u8>, bo
 where
     T: Serialize + DeserializeOwned + Default,
 {
+    let old = stored.map(decode_own).transpose()?;
+    encode_over(state, old.zip(stored), default_of::<T>)
+}
+
+/// The same for a row.
+pub(crate) fn encode_row<T>(row: &T, stored: Option<&[u8]>) -> Result<Vec<u8>, Problem>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let stored = stored.filter(|_| !mutated(Mutant::RowLosesFields));
+    let old = stored.map(decode_plain).transpose()?;
+    encode_over(row, old.zip(stored), no_default).map(|(json, _)| json)
+}
+
+/// `stored` has the old value, and the JSON that it was read from.
+fn encode_over<T: Serialize + DeserializeOwned>(
+    state: &T,
+    stored: Option<(T, &[u8])>,
+    default: fn() -> Vec<u8>,
+) -> Result<(Vec<u8>, bool), Problem> {
     let plain = encode_plain(state)?;
     let merge = |known: &Node<'_>| {
         let mut new = Node::parse(&plain)?;
@@ -94,8 +130,8 @@ where
         unknown::carry(known, &mut new)?;
         Ok(new.to_json(None))
     };
-    let merged = stored.map_or(Ok(None), |stored| {
-        with_unknown_fields::<T, _>(stored, merge)
+    let merged = stored.map_or(Ok(None), |(old, json)| {
+        with_unknown_fields(&old, json, default, merge)
     })?;
     let Some(merged) = merged.filter(|merged| *merged != plain) else {
         return Ok((plain, true));
@@ -109,9 +145,43 @@ where
 pub(crate) fn check_all_known<T: Serialize + DeserializeOwned + Default>(
     stored: &[u8],
 ) -> Result<(), Problem> {
-    let path = with_unknown_fields::<T, _>(stored, |known| Ok(known.find_ignored()))?;
+    let state = decode_own::<T>(stored)?;
+    let path = with_unknown_fields(&state, stored, default_of::<T>, |known| {
+        Ok(known.find_ignored())
+    })?;
     path.flatten()
         .map_or(Ok(()), |path| Err(Problem::at(path, Reason::Unknown)))
+}
+
+/// Returns whether `T` knows all fields of the JSON that `value` was read from.
+fn check_not_renamed<T: Serialize + DeserializeOwned>(
+    value: &T,
+    json: &[u8],
+    default: fn() -> Vec<u8>,
+) -> Result<bool, Problem> {
+    match with_unknown_fields(value, json, default, |_| Ok(())) {
+        Err(problem) if problem.reason == Reason::Renamed => Err(problem),
+        // Other problems concern only a write, which meets them again.
+        found => Ok(matches!(found, Ok(None))),
+    }
+}
+
+/// A default that cannot be written has no fields to offer, and decoding has needed none.
+fn default_of<T: Serialize + Default>() -> Vec<u8> {
+    to_json(&T::default()).unwrap_or_else(|_| no_default())
+}
+
+fn no_default() -> Vec<u8> {
+    b"null".into()
+}
+
+/// Whether two texts have the same fields and elements in any order, as two instances of a hash table have.
+fn is_reordering(one: &[u8], other: &[u8]) -> bool {
+    let digest = |json: &[u8]| {
+        let pieces = json.split(|byte| matches!(byte, b',' | b'{' | b'}' | b'[' | b']'));
+        pieces.map(xxh3_64).fold(0, u64::wrapping_add)
+    };
+    one.len() == other.len() && (one == other || digest(one) == digest(other))
 }
 
 fn to_json(state: &impl Serialize) -> Result<Vec<u8>, Problem> {
@@ -150,6 +220,10 @@ fn check_reads_back<T: Serialize + DeserializeOwned>(
         });
         Problem::at(path, Reason::Altered).caused_by(error)
     })?;
+    check_equal(state, &reread)
+}
+
+fn check_equal<T: Serialize>(state: &T, reread: &T) -> Result<(), Problem> {
     if state.serialize(Mode::Digest)?.digest == reread.serialize(Mode::Digest)?.digest
         || mutated(Mutant::StoresAlteredState)
     {
@@ -161,21 +235,18 @@ fn check_reads_back<T: Serialize + DeserializeOwned>(
     Err(Problem::at(path, Reason::Altered))
 }
 
-/// Calls `then` with the stored state as `T` writes it, plus its unknown fields. Returns `None` if it has none.
-fn with_unknown_fields<T, R>(
+/// Calls `then` with the value as `T` writes it, plus the unknown fields of the JSON that it was read from. Returns `None` if that has none.
+fn with_unknown_fields<T: Serialize + DeserializeOwned, R>(
+    old: &T,
     json: &[u8],
+    default: fn() -> Vec<u8>,
     then: impl FnOnce(&Node<'_>) -> Result<R, Problem>,
-) -> Result<Option<R>, Problem>
-where
-    T: Serialize + DeserializeOwned + Default,
-{
-    let old = decode::<T>(json)?;
-    let known = to_json(&old)?;
-    if known == json || mutated(Mutant::DropsUnknownFields) {
+) -> Result<Option<R>, Problem> {
+    let known = to_json(old)?;
+    if is_reordering(&known, json) || mutated(Mutant::DropsUnknownFields) {
         return Ok(None);
     }
-    // A default that cannot be written has no fields to offer, and `decode` has needed none.
-    let default = to_json(&T::default()).unwrap_or_else(|_| b"null".into());
+    let default = default();
     let (mut stored, mut known) = (Node::parse(json)?, Node::parse(&known)?);
     add_missing(&mut stored, &Node::parse(&default)?, read::<T>)?;
     known.describe(&old.serialize(Mode::Full)?);

@@ -22,6 +22,12 @@ pub(crate) enum Reason {
         "cannot be migrated; fix the function given to `Kind::version`, whose error the owner logs"
     )]
     Migration,
+    #[error("cannot be converted to the previous version; fix the function given to `revert`")]
+    Revert,
+    #[error(
+        "would not come back from the previous version as it is; keep it there, so that the migration restores it, or remove `revert`"
+    )]
+    LostByRevert,
     #[error(
         "does not fit the type; convert it with `Kind::version`, or repair it with `funk state import FILE`"
     )]
@@ -31,9 +37,9 @@ pub(crate) enum Reason {
     )]
     Missing(&'static str),
     #[error(
-        "lacks the field `{0}` and has an unknown one; mark it `#[serde(alias)]` if it was renamed, or else `#[serde(default)]`"
+        "is missing beside an unknown field; if it was renamed, keep its stored name with `#[serde(rename)]`, or else raise the version and remove the old field in the migration. If a newer program has written it, upgrade this one"
     )]
-    Renamed(&'static str),
+    Renamed,
     #[error(
         "cannot be serialized; check its `Serialize`, and that it is no variant with `skip` or `skip_serializing`"
     )]
@@ -49,9 +55,13 @@ pub(crate) enum Reason {
     )]
     UnknownLost,
     #[error(
-        "is not a field of the type; add `#[serde(alias)]` if it was renamed, or drop it with `Kind::version`"
+        "is not a field of the type; keep its stored name with `#[serde(rename)]` if it was renamed, or drop it with `Kind::version`"
     )]
     Unknown,
+    #[error(
+        "is a field that this program does not know, so the message waits; complete the rollout, or drop the field with `Kind::message_version`"
+    )]
+    UnknownInMessage,
 }
 
 /// `{}` shows nothing of the value, so clients may see it. `{:#}` adds map keys and serde's message, for the log.
@@ -75,6 +85,16 @@ impl Problem {
             path,
             cause: None,
         }
+    }
+
+    /// The object at `path` lacks one field, and has another that is unknown.
+    pub(super) fn renamed(mut path: Vec<Step>, missing: &str, unknown: &str) -> Self {
+        path.push(Step::Field(missing.to_owned()));
+        Self::at(path, Reason::Renamed).caused_by(format_args!("{unknown:?} is unknown"))
+    }
+
+    pub(super) fn because(self, reason: Reason) -> Self {
+        Self { reason, ..self }
     }
 
     /// The same problem, as the enclosing value sees it.

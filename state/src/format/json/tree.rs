@@ -142,15 +142,20 @@ impl<'a> Node<'a> {
 
     /// The path to the first field that is ignored, at any depth.
     pub(super) fn find_ignored(&self) -> Option<Vec<Step>> {
+        self.find_ignored_if(|_| true)
+    }
+
+    /// The same among the fields that `counts` accepts.
+    pub(super) fn find_ignored_if(&self, counts: fn(&Self) -> bool) -> Option<Vec<Step>> {
         let (rest, step) = match &self.body {
-            _ if self.is_ignored() => return Some(Vec::new()),
+            _ if self.is_ignored() => return counts(self).then(Vec::new),
             Body::Leaf => None,
-            Body::List(elements) => (0..)
-                .zip(elements)
-                .find_map(|(index, node)| Some((node.find_ignored()?, Step::Index(index)))),
-            Body::Object(fields) => fields
-                .iter()
-                .find_map(|(name, node)| Some((node.find_ignored()?, Step::Key(name.clone())))),
+            Body::List(elements) => (0..).zip(elements).find_map(|(index, node)| {
+                Some((node.find_ignored_if(counts)?, Step::Index(index)))
+            }),
+            Body::Object(fields) => fields.iter().find_map(|(name, node)| {
+                Some((node.find_ignored_if(counts)?, Step::Key(name.clone())))
+            }),
         }?;
         Some([vec![step], rest].concat())
     }

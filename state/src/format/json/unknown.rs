@@ -8,6 +8,7 @@ use super::lists;
 use super::problem::{Problem, Reason, Step};
 use super::shape::{Layout, mix};
 use super::tree::{Body, Fields, Node, Usage};
+use crate::mutants::{Mutant, mutated};
 
 /// How much JSON the probes for one state may decode: 64 times the largest state.
 const MAX_PROBED_BYTES: usize = 32 << 20;
@@ -97,6 +98,7 @@ impl<'t, 'a> Finder<'t, 'a> {
         known: &mut Fields<'a>,
         layout: Layout,
     ) -> Result<(), Problem> {
+        self.require_no_rename(stored, known)?;
         for (name, value) in stored {
             let result = if let Some(known) = known.get_mut(name) {
                 self.annotate(value, known)
@@ -120,6 +122,30 @@ impl<'t, 'a> Finder<'t, 'a> {
             result.map_err(|problem| problem.within(step(layout, name)))?;
         }
         Ok(())
+    }
+
+    /// Fails if the type writes a field that the object lacks, and the object has an unknown one (rule J3).
+    fn require_no_rename(
+        &mut self,
+        stored: &Fields<'a>,
+        known: &Fields<'a>,
+    ) -> Result<(), Problem> {
+        let missing = Vec::from_iter(known.keys().filter(|name| !stored.contains_key(*name)));
+        if missing.is_empty() || mutated(Mutant::RenamedFieldIsEmpty) {
+            return Ok(());
+        }
+        let (mut unknown, mut aliases) = (None, 0);
+        for name in stored.keys().filter(|name| !known.contains_key(*name)) {
+            match self.is_unknown(stored, name)? {
+                true => unknown = Some(name),
+                false => aliases += 1,
+            }
+        }
+        // Each alias has supplied one of the missing fields.
+        match (missing.get(aliases), unknown) {
+            (Some(missing), Some(unknown)) => Err(Problem::renamed(Vec::new(), missing, unknown)),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if a stored value that has no counterpart in `known` contains an unknown field.

@@ -12,7 +12,7 @@ use crate::engine::inbox::Duty;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::UNREAD_MESSAGE;
 use crate::shell::execution::{Execution, Returned};
-use crate::shell::registry::{Handle, Handled, Handler, OnRejected, Registered, Schema};
+use crate::shell::registry::{Asked, Handle, Handled, Handler, OnRejected, Registered, Schema};
 use crate::types::error::Error;
 
 /// Gets the timer's name. It locks the entity and commits before it returns `Ok`, or the timer stays.
@@ -54,7 +54,7 @@ pub(super) const MESSAGE: &str = "funk.bytes";
 struct Inbox(Arc<OnMessage>);
 
 impl Handle for Inbox {
-    fn call<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<Returned, Error>> {
+    fn call<'a>(&'a self, _: Asked<'a>) -> BoxFuture<'a, Result<Returned, Error>> {
         Box::pin(async { Err(Error::invalid("only entities can send this message")) })
     }
 

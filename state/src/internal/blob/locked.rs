@@ -128,7 +128,7 @@ impl Blob {
             shell.kinds.address(Some(kind.as_str()), MESSAGE, notifies),
             key,
             delay,
-            |_| {
+            || {
                 Ok(State {
                     version: BYTES_VERSION,
                     data,

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use funk::internal::Form;
 use funk::moves::{ExportRequest, Exported, GainedShard};
 use funk::transport::BoxFuture;
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
@@ -36,6 +37,7 @@ use crate::format::head::Head;
 use crate::format::index::SHARD;
 use crate::format::record::RecordKey;
 use crate::lock;
+use crate::shell::registry::Asked;
 use crate::store::Store;
 use crate::store::log::LogStore;
 use crate::types::error::{Code, Context, Error, ErrorKind};
@@ -241,7 +243,7 @@ impl Server {
             epoch: call.guard.epoch(),
         };
         let unreadable = |_| Error::coded(Code::UnknownCall);
-        let message = postcard::from_bytes(&call.body).map_err(unreadable)?;
+        let (message, rest) = postcard::take_from_bytes(&call.body).map_err(unreadable)?;
         // A call that is addressed to a shard has no key, and must not create the empty key's entity in that shard.
         if call.key.is_empty()
             && !matches!(
@@ -321,13 +323,22 @@ impl Server {
                     timer: None,
                     duty: None,
                 };
+                let message = Asked {
+                    bytes: message,
+                    form: Form::split(rest).1,
+                    adds_form: self.shell.gateway.is_upgraded(),
+                };
                 let outcome = self
                     .shell
                     .execute(request, &trace, || Some(handler.handle.call(message)))
                     .await?;
                 let (Outcome::New(Returned::Success(reply) | Returned::Failure(reply))
                 | Outcome::Replayed(reply)) = outcome;
-                Ok(reply)
+                // Only a caller that has given a form can read one.
+                Ok(match message.form {
+                    Some(_) => reply,
+                    None => reply.slice_ref(Form::split(&reply).0),
+                })
             }
             Call::Probe(entity) => {
                 let shard = self.shell.shards.get(owned.shard)?;

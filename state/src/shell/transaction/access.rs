@@ -42,11 +42,10 @@ impl ReadObserver for Attempt {
     }
 }
 
-/// The receiving kind of a durable message, and the name and version under which the message is stored.
+/// The receiving kind of a durable message, and the name under which the message is stored.
 pub(crate) struct Address<'a> {
     pub(crate) kind: &'a str,
     pub(crate) name: &'a str,
-    pub(crate) version: u32,
     /// Whether the sender is told of a rejection.
     pub(crate) notifies: bool,
 }
@@ -191,6 +190,13 @@ impl<'a> Reader<'a> {
     pub(super) fn note_missing(&self, name: &str, item: &[u8]) {
         if let Some((map, (_, changes))) = self.head.maps.get(name).zip(self.locked) {
             lock(&changes.existed).insert(Owner::of(self.key).row(map.id, item), false);
+        }
+    }
+
+    /// Under the lock: keeps a row that was read for [`Writer::remembered`].
+    pub(crate) fn remember(&self, name: &str, item: &[u8], row: State) {
+        if let Some((map, (_, changes))) = self.head.maps.get(name).zip(self.locked) {
+            lock(&changes.foreign_rows).insert(Owner::of(self.key).row(map.id, item), row);
         }
     }
 
@@ -349,6 +355,11 @@ impl Writer<'_> {
                 key.len() - ROW_PREFIX_BYTES,
                 MAX_ITEM_BYTES,
             )?;
+            let mut foreign_rows = lock(&writer.changes.foreign_rows);
+            if let (Some(_), Some(value)) = (foreign_rows.remove(&key), &value) {
+                foreign_rows.insert(key.clone(), value.clone());
+            }
+            drop(foreign_rows);
             writer.changes.edits.set(key, value.as_ref().map(encode))
         });
     }
@@ -376,6 +387,18 @@ impl Writer<'_> {
             collection.next += entries;
             old
         })
+    }
+
+    /// The row as this transaction has left it, if it was [remembered](Reader::remember).
+    pub(crate) fn remembered(&self, map: &str, item: &[u8]) -> Option<State> {
+        let rows = lock(&self.changes.foreign_rows);
+        let map = self
+            .content
+            .head()
+            .maps
+            .get(map)
+            .filter(|_| !rows.is_empty())?;
+        rows.get(&Owner::of(self.key).row(map.id, item)).cloned()
     }
 
     pub(crate) fn put(&mut self, map: &str, item: &[u8], value: Option<Result<State, Error>>) {
@@ -408,24 +431,22 @@ impl Writer<'_> {
         }
     }
 
-    /// `body` gets the version that this program has for the message.
     pub(crate) fn send(
         &mut self,
         address: Result<Address<'_>, Error>,
         key: &[u8],
         delay: Duration,
-        body: impl FnOnce(u32) -> Result<State, Error>,
+        body: impl FnOnce() -> Result<State, Error>,
     ) {
         self.attempt(|writer| {
             let Address {
                 kind,
                 name,
-                version,
                 notifies,
             } = address?;
             let mut message = StoredMessage {
                 name: name.to_owned(),
-                body: body(version)?,
+                body: body()?,
             };
             check_row(&message.body)?;
             if notifies {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::engine::rows::Edits;
 use crate::format::head::Head;
+use crate::format::record::State;
 use crate::types::error::Error;
 use crate::types::ids::JobId;
 use crate::types::retry::RetryPolicy;
@@ -41,6 +42,8 @@ pub(crate) struct Changes {
     pub(super) error: Option<Error>,
     /// Whether rows that were read existed before the transaction, so that changing them needs no second read.
     pub(super) existed: Mutex<BTreeMap<Bytes, bool>>,
+    /// The rows that were read and that a newer program may have written, so that a write keeps what that has added (rule J4).
+    pub(super) foreign_rows: Mutex<BTreeMap<Bytes, State>>,
 }
 
 impl Changes {

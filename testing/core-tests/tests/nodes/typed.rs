@@ -211,6 +211,77 @@ fn a_message_or_reply_that_would_arrive_as_another_is_not_sent() {
     });
 }
 
+macro_rules! release {
+    ($module:ident { $($variant:ident)* }) => {
+        mod $module {
+            #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
+            pub(super) enum Power { $($variant,)* }
+
+            #[derive(serde::Serialize, serde::Deserialize)]
+            pub(super) struct Batch<T>(pub(super) Vec<T>);
+
+            impl super::Message for Batch<Power> {
+                type Reply = Power;
+            }
+        }
+    };
+}
+
+release!(old { On Suspend Wipe });
+release!(new { On Reboot Suspend Wipe });
+
+impl Handle<old::Batch<old::Power>> for Devices {
+    async fn handle(
+        &self,
+        (): &(),
+        batch: old::Batch<old::Power>,
+        _: &ServiceRequest,
+    ) -> old::Power {
+        assert!(!batch.0.contains(&old::Power::Wipe));
+        batch.0.into_iter().next().unwrap_or(old::Power::Suspend)
+    }
+}
+
+/// The argument of `Batch` has also moved to another module.
+#[test]
+fn j7_another_release_gets_the_value_that_was_sent_or_none() {
+    simulate(async {
+        let mut world = World::new(4);
+        let service = Typed::new(Devices(Arc::default())).handles::<old::Batch<old::Power>>();
+        let alone = |builder: funk::Builder| builder.bootstrap_expect(1).service(service);
+        let cluster = world
+            .start_with(1, Storage::memory(), alone)
+            .await
+            .cluster
+            .clone();
+        let client = client(&world, &[1]);
+        for is_client in [true, false] {
+            let ask = |powers| match is_client {
+                true => client.ask("d1", new::Batch(powers)),
+                false => cluster.ask("d1", new::Batch(powers)),
+            };
+            assert_eq!(ask(vec![new::Power::On]).await, Ok(new::Power::On));
+            for (powers, refused) in [
+                (vec![new::Power::Suspend], "the owner cannot decode"),
+                (vec![], "the reply to"),
+            ] {
+                let error = ask(powers).await.unwrap_err().to_string();
+                assert!(
+                    error.contains(refused) && error.contains("other variants"),
+                    "{error}"
+                );
+            }
+        }
+
+        // A caller of protocol version 8 sends no form, and cannot read one.
+        let body = postcard::to_extend(&(<old::Batch<old::Power>>::name(), [0_u8]), Vec::new());
+        let answer = client
+            .call(funk::call::Request::key("d1", body.unwrap()))
+            .await;
+        assert_eq!(*answer.unwrap().body, [1]);
+    });
+}
+
 /// Counts the requests that wait for a slow store.
 #[derive(Default)]
 struct Requests {

@@ -1,6 +1,7 @@
-//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W10, W19 to W21 and E27).
+//! Indexes, steps and repeating timers as a workload (rules X1 to X4, W1 to W10, W19 to W21, E27 and J3 to J7).
 
 mod bills;
+mod devices;
 mod items;
 mod mailings;
 mod orders;
@@ -123,7 +124,7 @@ impl Shop {
             seen.outdated.remove(&node);
             Program::Current
         });
-        entities
+        self.add_devices(entities, program)
             .kind(self.items(program))
             .kind(self.orders(program))
             .kind(self.bills())
@@ -179,8 +180,9 @@ impl Shop {
             true => REQUEST_INTERVAL * CALM_DIVISOR,
             false => REQUEST_INTERVAL,
         };
+        let choices = if self.has_older_programs { 150 } else { 115 };
         while pause(&environment, interval(), &history).await {
-            let (shop, client, choice) = (self.clone(), client.clone(), random.below(115));
+            let (shop, client, choice) = (self.clone(), client.clone(), random.below(choices));
             environment.spawn(async move {
                 match choice {
                     0..30 => shop.change_item(&client).await,
@@ -190,7 +192,8 @@ impl Shop {
                     62..78 => shop.place_order(&client).await,
                     78..94 => shop.pay_any_order(&client).await,
                     94..100 => shop.start_metronome(&client).await,
-                    _ => shop.change_mailing(&client).await,
+                    100..115 => shop.change_mailing(&client).await,
+                    _ => shop.use_device(&client).await,
                 }
             });
         }
@@ -221,6 +224,9 @@ impl World {
         self.eventually(&shop, Shop::check_bills)?;
         self.eventually(&shop, Shop::check_mailings)?;
         self.eventually(&shop, Shop::check_items)?;
+        if shop.has_older_programs {
+            self.eventually(&shop, Shop::check_devices)?;
+        }
         self.eventually(&shop, Shop::check_metronomes)
     }
 

@@ -1,4 +1,4 @@
-//! The rules J1 to J4, by example.
+//! The rules J1 to J6, by example.
 #![allow(clippy::disallowed_types, reason = "users' states have hash tables")]
 
 macro_rules! states {
@@ -109,8 +109,8 @@ fn j3_a_required_field_comes_from_the_same_path_in_the_default() {
     );
     fails(
         rewritten::<Account>(r#"{"owner":{"years":3}}"#),
-        "$.owner",
-        Reason::Renamed("age"),
+        "$.owner.age",
+        Reason::Renamed,
     );
 }
 
@@ -137,9 +137,48 @@ fn j3_a_removed_map_entry_stays_removed() {
     assert_eq!(decode::<User>(b"{}").unwrap(), User::default());
     fails(
         rewritten::<Flat>(r#"{"contact":{"mail":"a"}}"#),
-        "$.contact",
-        Reason::Renamed("email"),
+        "$.contact.email",
+        Reason::Renamed,
     );
+}
+
+#[test]
+fn j3_a_renamed_field_does_not_read_as_empty() {
+    states! {
+        struct Device { label: Option<String>, #[serde(default)] parts: Vec<Part> }
+        struct Part { #[serde(default, alias = "n")] count: u8, size: Option<u8> }
+        struct Flat { #[serde(flatten)] device: Device }
+    }
+    for (stored, path) in [
+        (r#"{"note":"a","parts":[]}"#, "$.label"),
+        (r#"{"label":null,"items":[]}"#, "$.parts"),
+        (
+            r#"{"label":null,"parts":[{"sum":5,"size":1}]}"#,
+            "$.parts[0].count",
+        ),
+        (
+            r#"{"label":null,"parts":[{"n":5,"width":1}]}"#,
+            "$.parts[0].size",
+        ),
+    ] {
+        fails(decode::<Device>(stored.as_bytes()), path, Reason::Renamed);
+        fails(
+            decode_row::<Device>(stored.as_bytes()),
+            path,
+            Reason::Renamed,
+        );
+        let flat = decode::<Flat>(stored.as_bytes());
+        assert_eq!(flat.unwrap_err().reason, Reason::Renamed, "{stored}");
+    }
+    for (stored, is_known) in [
+        (r#"{"parts":[{}]}"#, true),
+        (
+            r#"{"label":null,"parts":[{"n":5,"size":1,"new":2}]}"#,
+            false,
+        ),
+    ] {
+        assert_eq!(decode_row::<Device>(stored.as_bytes()).unwrap().1, is_known);
+    }
 }
 
 #[test]
@@ -240,4 +279,38 @@ fn j4_probes_are_shared_and_bounded() {
     assert!(rewritten::<Vec<Event>>(&alike).unwrap() == alike);
     let problem = rewritten::<Vec<Event>>(&list(|n| format!("by{n}"))).unwrap_err();
     assert_eq!(problem.reason, Reason::UnknownLost);
+}
+
+#[test]
+fn j5_a_message_is_not_read_without_a_field_that_has_a_value() {
+    states! { struct Pay { items: Vec<Item> } struct Item { cents: u8 } }
+    let read = |json: &str| decode_message::<Pay>(json.as_bytes());
+    assert!(read(r#"{"items":[{"cents":1,"currency":null}]}"#).is_ok());
+    let foreign = read(r#"{"note":null,"items":[{"cents":1,"currency":"EUR"}]}"#);
+    fails(foreign, "$.items[0].*", Reason::UnknownInMessage);
+}
+
+#[test]
+fn a_migration_keeps_the_digits_of_every_number() {
+    let (exact, plain) = (
+        r#"[20000000000000000001,100000000000000000000,-9223372036854775809,0.10000000000000000001,1e999,1e-999,{"$json":"1"}]"#,
+        "[18446744073709551615,-9223372036854775808,0.1,-2.5e-7]",
+    );
+    let versions = Versions {
+        migrate: Some(&|_, old| {
+            assert_eq!(old["exact"][0], json!({"$json": "20000000000000000001"}));
+            assert!(
+                old["plain"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .all(Value::is_number)
+            );
+            Ok(json!([old["exact"], old["plain"]]))
+        }),
+        ..Versions::only(2)
+    };
+    let old = format!(r#"{{"exact":{exact},"plain":{plain}}}"#);
+    let new = versions.upgrade(1, old.as_bytes()).unwrap();
+    assert_eq!(str::from_utf8(&new).unwrap(), format!("[{exact},{plain}]"));
 }
