@@ -32,8 +32,6 @@ pub(crate) const MAX_AGE: HeaderName = HeaderName::from_static("funk-follow-max-
 const STAMP: HeaderName = HeaderName::from_static("funk-follow-stamp");
 /// The owner's [`Time`] at which the program began to handle the request. It does not leave the owner.
 const BEGUN_AT: HeaderName = HeaderName::from_static("funk-follow-begun");
-/// No kind has this name, so a node of 0.1.4, which would ignore a stream's limits, ends it at once.
-const NO_KIND: HeaderValue = HeaderValue::from_static("?");
 
 /// Part of recorded responses, and sent between nodes. Encoded by position: append only.
 #[derive(Serialize, Deserialize)]
@@ -120,10 +118,6 @@ pub(crate) async fn grant(
         };
         let seconds = left.as_secs_f64().to_string();
         headers.insert(MAX_AGE, seconds.try_into().expect("it is a number"));
-    }
-    let is_limited = headers.contains_key(NOT_BEFORE) || headers.contains_key(MAX_AGE);
-    if is_limited || matches!(stamp, Stamp::Outdated) {
-        headers.insert(KIND, NO_KIND);
     }
     stamp.put(headers);
     response

@@ -17,5 +17,6 @@ pub(crate) mod repeats;
 mod steps;
 pub(crate) mod top;
 pub(crate) mod usage;
+#[doc(hidden)]
 pub mod views;
 pub(crate) mod waiting;

@@ -41,13 +41,13 @@ fn keys(key_type: KeyType, receiver: Option<&RecordKey>) -> Range<Bytes> {
 }
 
 /// These need an operator's certificate too.
-#[doc(hidden)]
 impl EntityClient {
     /// Counts the messages that wait in a shard, by receiver. It is no snapshot of a shard whose messages are being handled.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn waiting_messages(&self, shard: ShardId) -> Result<Vec<WaitingMessages>, Error> {
         self.count_messages(Address::Shard(shard), None).await
     }
@@ -57,6 +57,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable.
+    #[doc(hidden)]
     pub async fn waiting_messages_of(
         &self,
         kind: &str,
@@ -86,6 +87,7 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the store is unavailable or suspended. Some messages may be deleted by then.
+    #[doc(hidden)]
     pub async fn discard_messages(&self, kind: &str, key: impl Into<Bytes>) -> Result<u64, Error> {
         let (address, mut total) = (Address::Key(key.into()), 0);
         loop {

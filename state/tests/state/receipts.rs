@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-use funk::ShardId;
-use funk::versions::VersionRange;
+use funk::{Epoch, ShardId};
 use funk_state::backup::{IfNotEmpty, verify};
-use funk_state::store::{SimulatedStore, Store};
+use funk_state::store::{Batch, Change, Fence, SimulatedStore, Store};
 use funk_state::{EntityClient, ErrorKind};
 
 use crate::counter::Step::*;
 use crate::counter::{Run, ms, sleep};
-use crate::world::{Mishap, TIMEOUT, Tap, World, counters, simulate, until};
+use crate::released::fixture;
+use crate::world::{Mishap, TIMEOUT, Tap, World, counters, simulate};
 
 #[test]
 fn e12_replies_never_fill_the_store_and_no_request_runs_twice() {
@@ -114,6 +114,7 @@ fn shard_of(key: &str) -> ShardId {
     funk::key::shard_of(key.as_bytes(), World::SHARDS)
 }
 
+/// The fixture has the rows of `k` after eight requests, with each receipt under its own key, as release 0.1.2 stored them.
 #[test]
 fn e34_receipts_are_found_through_an_upgrade_and_takeovers_in_a_store_without_rows() {
     simulate(async {
@@ -124,29 +125,14 @@ fn e34_receipts_are_found_through_an_upgrade_and_takeovers_in_a_store_without_ro
             let keys = tap.list(shard_of("k"), b"", 1_000).await.unwrap();
             BTreeSet::from_iter(keys.iter().map(|key| key[0]))
         };
-        let mut world = World::new(move |_| Some(counters().store(store.clone())));
-        world.describe = Box::new(|_, builder| {
-            builder.versions(VersionRange {
-                newest: 6,
-                ..VersionRange::SPOKEN
-            })
-        });
-        world.start_all().await;
-        world.describe = Box::new(|_, builder| builder);
-        for n in 1..=3 {
-            count(&world, "k", 1..3 * u64::from(n)).await;
-            assert_eq!(types().await, [0, 1].into(), "an old node knows no periods");
-            world.stop(n).await;
-            world.start(n).await;
-            world.settle().await;
-        }
-        until(async || {
-            world
-                .nodes
-                .values()
-                .all(|node| node.cluster.cluster_version() > 6)
-        })
-        .await;
+        let rows: Vec<Change> = postcard::from_bytes(&fixture("single-receipts.rows")).unwrap();
+        let (shard, fence) = (shard_of("k"), Fence::new(Epoch(0), 1));
+        tap.open("test", World::SHARDS).await.unwrap();
+        tap.claim(&[(shard, fence)]).await.unwrap();
+        let batch = Batch::new(shard, fence.next(), rows);
+        assert_eq!(tap.commit(&[batch]).await.unwrap(), [true]);
+        assert_eq!(types().await, [0, 1].into());
+        let mut world = World::with(move || counters().store(store.clone())).await;
         count(&world, "k", 1..150).await;
         assert_eq!(types().await, [0, 1, 14].into());
         for (is_applied, number) in [(true, 150), (false, 151)] {
@@ -210,6 +196,33 @@ fn e36_receipts_are_restored_into_any_number_of_shards() {
             count(&new, "d", 1..3).await;
             assert_eq!(new.get("d").await.value, 2);
             new.stop_all().await;
+        }
+    });
+}
+
+#[test]
+fn zz_generate_receipts() {
+    simulate(async {
+        let mut tap = Tap::default();
+        tap.lacks_rows = true;
+        let store = tap.clone();
+        let world = World::with(move || counters().store(store.clone())).await;
+        count(&world, "k", 1..9).await;
+        let shard = shard_of("k");
+        let due = tap.due(&[shard], i64::MAX as u64, 1000).await.unwrap();
+        let mut rows = Vec::new();
+        for key in tap.list(shard, b"", 1000).await.unwrap() {
+            let value = tap.load(&[(shard, key.clone())]).await.unwrap().remove(0);
+            let due_ms = due.iter().find(|one| one.2 == key).map(|one| one.0);
+            rows.push(Change::new(key, value, due_ms));
+        }
+        if std::env::var("FUNK_OLD_ROWS").is_ok() {
+            println!("{rows:?}");
+            std::fs::write(
+                "tests/state/released/single-receipts.rows",
+                postcard::to_extend(&rows, Vec::new()).unwrap(),
+            )
+            .unwrap();
         }
     });
 }

@@ -9,6 +9,12 @@ use crate::postgres_server::{Postgres, TIMEOUT};
 use crate::world::until;
 use program::{Deposit, PROFILES, Program, Replace, profile};
 
+/// Reads a file of this folder.
+pub(crate) fn fixture(name: &str) -> Vec<u8> {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/state/released");
+    fs::read(PathBuf::from(folder).join(name)).unwrap()
+}
+
 struct Archive(PathBuf);
 
 impl Archive {

@@ -3,13 +3,14 @@
 use std::io;
 use std::time::Duration;
 
-use funk::versions::VersionRange;
+use funk_state::backup::IfNotEmpty;
 use funk_state::{BoxError, GiveUp, Job, JobOutcome, Repeat, RetryPolicy, StepError};
 
 use super::steps::{EFFECTS, HOUR, effect, effects, order, outside, program};
 use super::*;
 use crate::conditions::reason;
 use crate::counter::sleep;
+use crate::released::fixture;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
@@ -403,28 +404,30 @@ fn w10_requests_and_jobs_get_the_outcome_of_the_latest_start() {
     });
 }
 
+/// In the backup the job waits for `late`. The signal `early` is among its own rows, where release 0.1.2 stored signals.
 #[test]
 fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {
     simulate(async {
-        let mut world = World::new(|_| Some(rooms()));
-        world.describe = Box::new(|_, builder| {
-            builder.versions(VersionRange {
-                newest: 6,
-                ..VersionRange::SPOKEN
-            })
-        });
-        world.start_all().await;
+        let world = World::with(rooms).await;
         program(async |job| {
             let late = job.wait_for::<u64>("late", HOUR).await?.unwrap();
             let early = job.race("race").signal("early").await?.unwrap();
             Ok(job.set_result(&(late + early.value::<u64>()?)).await?)
         });
-        world.order().await;
-        world.signal("early", 1).await;
-        world.await_wait("late").await;
-        world.stop_all().await;
-        world.describe = Box::new(|_, builder| builder);
-        world.start_all().await;
+        if std::env::var("FUNK_OLD_ROWS").is_ok() {
+            // GEN
+            world.order().await; // GEN
+            world.signal("early", 1).await; // GEN
+            world.await_wait("late").await; // GEN
+            std::fs::write(
+                "tests/state/released/signal-in-job.backup",
+                world.back_up().await,
+            )
+            .unwrap(); // GEN
+            return; // GEN
+        } // GEN
+        let backup = fixture("signal-in-job.backup");
+        world.restore(&backup, IfNotEmpty::Fail).await.unwrap();
         assert!(!world.signal("early", 9).await && world.signal("late", 2).await);
         assert_eq!(world.outcome().await, JobOutcome::Succeeded(3));
     });
