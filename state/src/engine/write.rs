@@ -10,7 +10,7 @@ use super::inbox::Duty;
 use super::receipts::lasting::{CallCause, ORDINAL};
 use super::rows::{Edits, check_commit_size, consequences};
 use super::{Abort, Hold, Now, Shard};
-use crate::format::causes::Work;
+use crate::format::causes::{MAX_WORK_BYTES, Work};
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Receipt, Record, RecordKey, Subject, TINY_REPLY_BYTES};
 use crate::later;
@@ -336,6 +336,7 @@ impl Shard {
             reply.map_or(0, |reply| reply.len().min(MAX_REPLY_BYTES)),
             write.edits.bytes,
             RECORD_KEYS_BYTES,
+            write.cause.work.map_or(0, |_| 2 * MAX_WORK_BYTES),
         ];
         check_commit_size(changes.iter().map(Change::bytes).chain(sizes).sum())?;
         Ok(changes)

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
 use crate::types::ids::CollectionId;
 
+/// Exceeds the encoding of any work whose key and names are within their limits.
+pub(crate) const MAX_WORK_BYTES: usize = 4 << 10;
+
 /// A timer, message or step that has made a call. It may run again after any time. Stored by position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Work {

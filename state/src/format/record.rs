@@ -611,7 +611,8 @@ mod tests {
         );
         let oldest = record.reply_for(&call(u32::MAX, u64::MAX), 0);
         assert_eq!(oldest.unwrap_err().kind(), ErrorKind::ReplyLost);
-        let keys = 2 * (MAX_KIND_BYTES + MAX_KEY_BYTES) + MAX_IDEMPOTENCY_KEY_BYTES;
+        let receipts = 2 * (MAX_IDEMPOTENCY_KEY_BYTES + crate::format::causes::MAX_WORK_BYTES);
+        let keys = 3 * (MAX_KIND_BYTES + MAX_KEY_BYTES) + receipts;
         assert!(record.encode().unwrap().len() + MAX_REPLY_BYTES + keys + 1_000 < MAX_COMMIT_BYTES);
     }
 }

@@ -31,18 +31,20 @@ struct Hashing {
     rest: Body,
     hasher: Xxh3Default,
     bytes: usize,
+    length: Option<usize>,
     has_ended: bool,
     has_failed: bool,
 }
 
 impl BodyHash {
-    /// Replaces `body` by an equal one.
-    pub(super) fn watch(body: &mut Body) -> Self {
+    /// Replaces `body` by an equal one. Its reader may stop at its `length`, without waiting for its end.
+    pub(super) fn watch(body: &mut Body, length: Option<usize>) -> Self {
         let hash = Self(Arc::new(Mutex::new(Hashing {
             has_ended: body.is_end_stream(),
             rest: std::mem::take(body),
             hasher: Xxh3Default::new(),
             bytes: 0,
+            length,
             has_failed: false,
         })));
         *body = boxed(hash.clone());
@@ -76,7 +78,7 @@ impl Hashing {
             Some(Ok(Some(data))) => {
                 self.hasher.update(data);
                 self.bytes += data.len();
-                self.has_ended = self.rest.is_end_stream();
+                self.has_ended = self.length == Some(self.bytes) || self.rest.is_end_stream();
             }
             Some(Err(_)) => (self.has_ended, self.has_failed) = (true, true),
             Some(Ok(None)) | None => self.has_ended = true,

@@ -49,7 +49,8 @@ fn hash(body: &[u8]) -> u64 {
 
 /// Begins to hash a body that is still arriving, if the request has an `Idempotency-Key`. Call it before anything reads the body.
 pub fn hash_body(parts: &Parts, body: &mut Result<Buffered, Body>) -> Option<BodyHash> {
-    key(parts).and(body.as_mut().err()).map(BodyHash::watch)
+    let body = key(parts).and(body.as_mut().err())?;
+    Some(BodyHash::watch(body, long_length(parts)))
 }
 
 fn method_and_target(parts: &Parts) -> String {

@@ -7,12 +7,12 @@ use super::Records;
 use super::locking::{Held, Outcome};
 use crate::engine::receipts::lasting::{CallCause, ORDINAL};
 use crate::engine::{Access, Reset};
-use crate::format::causes::Work;
+use crate::format::causes::{MAX_WORK_BYTES, Work};
 use crate::format::record::RecordKey;
 use crate::types::error::Error;
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::wire::Identity;
 use crate::wire::causes::refusal;
+use crate::wire::{Identity, encode};
 
 /// Keeps a request's duplicates waiting, and says where its receipt goes.
 pub(crate) struct ReceiptLocks {
@@ -64,6 +64,8 @@ impl Records {
             let Identity::Caused(key, _, provenance) = identity else {
                 return Ok(Outcome::New(locks));
             };
+            let bytes = encode(&provenance.work).len();
+            Error::check_size("the size of a call's cause in bytes", bytes, MAX_WORK_BYTES)?;
             locks.work = provenance.work.clone();
             if let Some(ordinal) = &provenance.ordinal {
                 let what = "the length of an ordinal's key in bytes";
