@@ -5,22 +5,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use funk::NodeId;
 use funk::engine::membership::{
     Membership, MembershipConfig, MembershipOutput, MembershipTiming, Tags,
 };
 use funk::engine::message::Pong;
 use funk::engine::replicated::Replicated;
 use funk::engine::{Engine, EngineConfig, Input, Leadership, Message, Output, RaftMembers};
-use funk::ids::{
-    BootId, ClusterId, ClusterName, Instance, LogIndex, MemberKind, RaftId, StoreId, Term,
-};
+use funk::ids::{BootId, ClusterId, ClusterName, LogIndex, RaftId, StoreId, Term};
 use funk::log_message::LogMessage;
 use funk::settings::Settings;
 use funk::time::Time;
-use funk::timing::Timing;
 use funk::transport::{Peer, PeerKind};
 use funk::versions::{NEWEST, VersionRange};
+use funk::{Instance, MemberKind, NodeId, Timing};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use funk::builder::{DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS, MAX_SEEDS};
+use funk::defaults::{DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS};
 use funk::ids::ClusterName;
-use funk::limits::{MAX_CAPACITY, MAX_SHARDS, MAX_TAG_VALUE_BYTES};
+use funk::limits::{MAX_CAPACITY, MAX_SEEDS, MAX_SHARDS, MAX_TAG_VALUE_BYTES};
 use funk::timing::{MAX_FAILOVER, MIN_FAILOVER};
 use funk::{Balance, NodeId, Timing};
 

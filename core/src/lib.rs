@@ -131,7 +131,7 @@ pub mod engine;
 mod node;
 mod raft;
 pub mod runtime;
-pub mod storage;
+mod storage;
 mod telemetry;
 mod testing;
 pub mod transport;
@@ -141,11 +141,9 @@ pub mod wal;
 #[doc(hidden)]
 pub mod wire;
 
-pub use api::{builder, client, cluster, guard, log, service, typed};
-pub use node::rpc::{cordon, orders, weights};
+pub use api::{log, typed};
 pub use storage::{inspect, recover};
-pub use telemetry::{health, status};
-pub use types::{call, ids, key, limits, moves, state, time, timing, versions};
+pub use types::{key, time, versions};
 // For the other crates of this workspace. Not covered by semantic versioning.
 #[doc(hidden)]
 pub use {
@@ -153,7 +151,6 @@ pub use {
     engine::log::entry as log_message,
     testing::{fuzzing, mutants, observer},
     types::{settings, timeout_scale},
-    wal as store,
 };
 
 pub use api::builder::{Builder, ConfigError, StartError};
@@ -163,7 +160,7 @@ pub use api::endpoints::{EndpointChange, Endpoints, OwnerEndpoint};
 pub use api::fenced_dir::{FencedDir, FencedError};
 pub use api::guard::ShardGuard;
 pub use api::liveness::{LivenessChange, LivenessChecker};
-pub use api::service::{AcquireError, OwnedShard, Service, ServiceError, ServiceRequest};
+pub use api::service::{AcquireError, OwnedShard, Reason, Service, ServiceError, ServiceRequest};
 #[cfg(feature = "signal")]
 pub use api::signals::Signals;
 pub use api::waiting::Leadership;
@@ -187,6 +184,59 @@ pub use types::orders::{Order, OrderError, Orders};
 pub use types::settings::Balance;
 pub use types::shard_map::{MapMember, ShardMap, StaleEpoch};
 pub use types::stall::Standstill;
-pub use types::state::{Applied, ReplicatedState, RestoreError, SnapshotWriter};
+pub use types::state::{Applied, NoState, ReplicatedState, RestoreError, SnapshotWriter};
 pub use types::tags::{TagError, Tags};
 pub use types::timing::Timing;
+
+// Each item has one path. So these modules have only what is not at the root.
+
+/// The values of settings and requests that name none.
+pub mod defaults {
+    pub use crate::types::call::{DEFAULT_DEADLINE, DEFAULT_SERVICE};
+    pub use crate::types::settings::{
+        DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS, DEFAULT_VOTERS,
+    };
+}
+
+/// The parts of a node's [`Health`].
+pub mod health {
+    pub use crate::telemetry::health::{Condition, Effect, Verdict};
+}
+
+/// Ids of clusters, stores and log entries, each a type of its own so that they cannot be confused.
+pub mod ids {
+    pub use crate::types::ids::{
+        BootId, ClusterId, ClusterName, LogIndex, NameError, PeerAddr, RaftId, StoreId, Term,
+        WorkerId,
+    };
+}
+
+/// Limits on names, messages, queues, state and waits, with their reasons.
+pub mod limits {
+    pub use crate::api::builder::MAX_SEEDS;
+    pub use crate::api::client::MAX_ADDRESSES;
+    pub use crate::node::rpc::cordon::{CORDON_DEADLINE, DRAIN_DEADLINE};
+    pub use crate::node::rpc::orders::ORDER_DEADLINE;
+    pub use crate::node::rpc::weights::WEIGHTS_DEADLINE;
+    pub use crate::types::call::PROPOSE_DEADLINE;
+    pub use crate::types::limits::*;
+}
+
+/// What a [`Service`] is given when shards move to or from its node: see [planned moves](Service#planned-moves).
+pub mod moves {
+    pub use crate::types::moves::{
+        ExportRequest, Exported, GainedShard, IncomingShard, Transferred,
+    };
+}
+
+/// The parts of a [`NodeStatus`].
+pub mod status {
+    pub use crate::telemetry::status::{EntityCounts, Failover, MemberStatus};
+}
+
+/// The bounds of a [`Timing`], and the errors of one that breaks them.
+pub mod timing {
+    pub use crate::types::timing::{
+        Bound, LeaseSpans, MAX_CLOCK_ERROR, MAX_FAILOVER, MIN_FAILOVER, TimingError,
+    };
+}

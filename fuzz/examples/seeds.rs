@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use funk::NodeId;
 use funk::engine::Message;
 use funk::engine::map_encoding::{encode_assignment, encode_assignment_in, encode_map};
 use funk::engine::placement::place;
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{LogIndex, NodeId};
+use funk::ids::LogIndex;
 use funk::log_message::LogMessage;
 use funk::wire::{StreamKind, encode_datagram};
 use funk_fuzz::engine::plan::{Setup, Step};
@@ -176,8 +177,8 @@ fn put_log(world: &World, of: &str, put: Put<'_>) -> Result<(), Failure> {
         put("snapshot", &format!("{of}-{at}"), &replica.encode())?;
     }
     let entry = LogMessage::App {
-        shard: Some(funk::ids::ShardId(5)),
-        epoch: funk::ids::Epoch(9),
+        shard: Some(funk::ShardId(5)),
+        epoch: funk::Epoch(9),
         bytes: b"an entry".as_slice().into(),
     };
     put("log_message", "app", &entry.encode())

@@ -9,9 +9,10 @@ use funk::engine::map_encoding::{
 use funk::engine::placement::{Candidate, place};
 use funk::engine::replicated::Replicated;
 use funk::engine::shard_map::{Assignment, ShardMap, ack_set};
-use funk::ids::{BootId, Epoch, Instance, LogIndex, NodeId, ShardId, Term, WorkerId};
+use funk::ids::{BootId, LogIndex, Term, WorkerId};
 use funk::limits::{MAX_SHARDS, MAX_WORKERS};
 use funk::log_message::LogMessage;
+use funk::{Epoch, Instance, NodeId, ShardId};
 
 use crate::allocation::Bound;
 

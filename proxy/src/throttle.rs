@@ -1,7 +1,9 @@
 //! Limits how often a warning is logged that each request or connection may cause.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use funk::internal::lock;
 
 /// Shortest time between two lines.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -18,7 +20,7 @@ struct State {
 impl Throttle {
     /// Counts an occurrence. If a line is due, returns the number of occurrences since the previous line.
     pub(crate) fn count(&self) -> Option<u64> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         state.occurrences += 1;
         if state.logged_at.is_some_and(|at| at.elapsed() < INTERVAL) {
             return None;

@@ -78,7 +78,6 @@ pub mod store;
 mod types;
 mod wire;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use api::client::{Ask, EntityClient};
@@ -113,11 +112,6 @@ pub use types::position::{Entry, Position, Start};
 pub use types::retry::{GiveUp, JobOutcome, Retry, RetryPolicy};
 pub use types::step_limit::{Limit, LimitNumbers, Rate};
 pub use types::term::{Term, ToTerm};
-
-/// No code of the application runs under these locks, so a panic cannot leave their data half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The time `duration` after `ms`, rounded up, and capped to what a store can hold.
 fn later(ms: u64, duration: Duration) -> u64 {

@@ -7,7 +7,7 @@
 //! [`Authority`] issues certificates, [`Credentials`] reads them, and [`QuicTransport`] is the transport itself.
 //!
 //! ```no_run
-//! use funk::ids::NodeId;
+//! use funk::NodeId;
 //! use funk_quic::{Authority, QuicConfig, QuicTransport};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {

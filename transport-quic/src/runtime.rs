@@ -5,10 +5,11 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
 use tokio::task::AbortHandle;
@@ -44,10 +45,6 @@ impl Drop for Entry {
     fn drop(&mut self) {
         lock(&self.live).handles.remove(&self.number);
     }
-}
-
-fn lock(live: &Mutex<Live>) -> std::sync::MutexGuard<'_, Live> {
-    live.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Tasks {

@@ -9,8 +9,9 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-use funk::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::transport::{Incoming, LocalNode, PeerKind};
+use funk::{Instance, NodeId};
 use funk_sim::{Clock, Network, SimNode, Simulation, SimulationConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -7,15 +7,16 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::ids::{BootId, NodeId};
+use funk::ids::BootId;
+use funk::internal::lock;
 use funk::runtime::Environment;
-use funk::store::files::Files;
-use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::time::Time;
-use funk::{Builder, Client, Cluster, Event, Notice, Role, StartError, Storage};
+use funk::wal::files::Files;
+use funk::wal::sim_disk::{SimDisk, Unsynced};
+use funk::{Builder, Client, Cluster, Event, NodeId, Notice, Role, StartError, Storage};
 use tokio::sync::mpsc;
 
 use crate::failure::{Failure, Result};
@@ -89,7 +90,7 @@ type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 ///
 /// ```
 /// use std::time::Duration;
-/// use funk::ids::NodeId;
+/// use funk::NodeId;
 /// use funk_sim::{Disk, SimCluster, SimulationConfig};
 ///
 /// let mut sim = SimCluster::new(&SimulationConfig::new(7), |builder, _node| {
@@ -165,10 +166,6 @@ struct Run {
     /// When it began.
     born: Duration,
     jobs: mpsc::UnboundedSender<Job>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for SimCluster {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 
 use crate::random::Random;
 use crate::runner::shrink;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use funk::ids::{Instance, NodeId};
+use funk::{Instance, NodeId};
 
 use crate::cluster::{Disk, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};

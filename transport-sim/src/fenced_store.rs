@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_history::trace::{Activity, Handler, Source, Stage, Trace};
 use tokio::runtime::{Handle, Id};
@@ -229,7 +230,7 @@ impl<V: Clone + fmt::Debug> FencedStore<V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Store<V>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

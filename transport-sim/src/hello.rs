@@ -1,9 +1,10 @@
 //! How nodes introduce themselves to each other: at the head of a connection and of every datagram.
 
 use bytes::{Buf, BufMut};
-use funk::ids::{BootId, ClusterId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterId, ClusterName};
 use funk::transport::PeerKind;
 use funk::versions::VersionRange;
+use funk::{Instance, NodeId};
 
 /// Version of the simulated transport's own format.
 const VERSION: u8 = 1;

@@ -5,10 +5,10 @@ use std::fmt::Debug;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use funk::internal::CallOutcome;
+use funk::internal::{CallOutcome, lock};
 use funk_history::linearizability::{Timed, Verdict, check};
 use funk_history::models::Model;
 
@@ -172,7 +172,7 @@ impl<O> History<O> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Calls<O>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn change(&self, key: &str, change: impl FnOnce(&mut Calls<O>)) {

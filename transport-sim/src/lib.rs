@@ -170,7 +170,7 @@ pub use cluster::{Disk, End, NodeOptions, SimCluster};
 pub use failure::{Failure, Result};
 pub use fault_list::{Fault, Faults};
 pub use fenced_store::{FencedStore, StoreError};
-pub use funk::store::sim_disk::{SimDisk, Unsynced};
+pub use funk::wal::sim_disk::{SimDisk, Unsynced};
 pub use funk_history::models;
 pub use history::{CallFailure, History};
 pub use network::{Names, Network, SimNetwork};

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
+use funk::internal::lock;
 use turmoil::net::UdpSocket;
 
 use crate::links::{Admission, Direction, Links, Packet};
@@ -243,7 +244,7 @@ impl SimNetwork {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

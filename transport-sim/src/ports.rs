@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use funk::internal::lock;
 
 /// A socket that can be taken away from its holder.
 pub(crate) struct Socket<T>(Mutex<Option<T>>);
@@ -17,7 +19,7 @@ impl<T> Socket<T> {
 
     /// `None`: it was closed.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Frees the port, if this is done within the simulation; otherwise that has to wait.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use funk::ids::NodeId;
+use funk::NodeId;
+use funk::internal::lock;
 use funk::transport::{PeerKind, Transport, TransportError};
 use funk_quic::{Authority, Credentials, QuicConfig, QuicTransport};
 
@@ -76,7 +77,7 @@ impl Identities {
     }
 
     fn credentials(&self, kind: PeerKind, name: &NodeId) -> Result<Credentials, TransportError> {
-        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issued = lock(&self.issued);
         let Issued {
             authority,
             credentials,

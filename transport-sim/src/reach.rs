@@ -9,15 +9,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::internal::Backoff;
 use funk::time::Time;
 use tokio::sync::Notify;
 
 /// Dials to one address that may be under way at once.
 const MAX_PENDING: usize = 16;
 /// Pause after the first dial that failed; doubled after each further one.
-const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 /// Longest pause.
-const LAST_BACKOFF: Duration = Duration::from_millis(800);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(800));
 
 /// What a caller may do now.
 pub(crate) enum Permission {
@@ -55,7 +55,7 @@ impl Reach {
             return Permission::Dial;
         }
         let until = target.silent.as_ref().map_or(now, |silent| silent.until);
-        Permission::Wait(until.max(now + FIRST_BACKOFF), target.changed.clone())
+        Permission::Wait(until.max(now + BACKOFF.first), target.changed.clone())
     }
 
     /// A dial ended.
@@ -67,8 +67,8 @@ impl Reach {
             let backoff = match &target.silent {
                 // Others that were under way at the same time fail too; that is not a further silence.
                 Some(silent) if now < silent.until => return,
-                Some(silent) => LAST_BACKOFF.min(silent.backoff * 2),
-                None => FIRST_BACKOFF,
+                Some(silent) => BACKOFF.after(silent.backoff),
+                None => BACKOFF.first,
             };
             let until = now + backoff;
             target.silent = Some(Silent { backoff, until });

@@ -1,9 +1,10 @@
 //! Which host is running. Turmoil does not say, but each host has its own tokio runtime.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use funk::ids::NodeId;
+use funk::NodeId;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use tokio::runtime::{Handle, Id};
 
@@ -40,6 +41,6 @@ impl Runtimes {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Id, Environment)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -9,7 +9,8 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use funk::ids::NodeId;
+use funk::NodeId;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::transport::{PeerKind, Transport, TransportError};
 use funk_history::panics::{LOCATION_PREFIX, Recorder};
@@ -489,10 +490,7 @@ impl Simulation {
         self.crash(name);
         if let Some(node) = self.nodes.get_mut(name) {
             node.is_up = true;
-            node.environment
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take();
+            lock(&node.environment).take();
             // Software that ended by itself left tasks behind, which go now.
             self.unheard(name, |sim| sim.bounce(name.as_str()));
         }
@@ -531,10 +529,7 @@ impl Simulation {
     /// The wall clock of a running node steps at once, backwards if the offset is lower than before; its other clocks do not. The
     /// offset survives restarts, and can be set before the node is added. For a clock that is behind, set the others ahead.
     pub fn set_wall_offset(&self, name: &NodeId, offset: Duration) {
-        let mut clocks = self
-            .wall_clocks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut clocks = lock(&self.wall_clocks);
         let wall = clocks.entry(name.clone()).or_default();
         wall.offset = offset;
         if let Some(environment) = self.environment(name) {

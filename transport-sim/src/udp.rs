@@ -156,7 +156,7 @@ mod tests {
     use std::rc::Rc;
     use std::time::Duration;
 
-    use funk::ids::NodeId;
+    use funk::NodeId;
 
     use super::*;
     use crate::{Clock, Simulation, SimulationConfig};

@@ -1,10 +1,11 @@
 //! The benchmark's `Keeper`: counters and a large archive for each shard, only in memory.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::typed::{Handle, Keeper, Message, Typed};
 use funk::{AcquireError, OwnedShard, ServiceRequest, ShardId};
 use funk_config::Config;
@@ -45,7 +46,7 @@ impl Shard {
     }
 
     pub(super) fn visit(&self, Visit(room, more): Visit) -> u64 {
-        let mut visits = self.visits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut visits = lock(&self.visits);
         let count = visits.entry(room).or_default();
         *count += more;
         *count

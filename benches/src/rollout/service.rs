@@ -1,9 +1,10 @@
 //! The same state in a `Service` that knows what changes: the archive is the bulk, and the counters follow at the end.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest, ShardId};
 use futures_util::future::join_all;
@@ -14,10 +15,6 @@ use super::keeper::Shard;
 pub(super) struct Archives {
     owned: Mutex<BTreeMap<ShardId, Shard>>,
     bulks: Mutex<BTreeMap<ShardId, Bytes>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Service for Archives {

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use funk::ids::ShardId;
 use funk::runtime::Environment;
-use funk::{Answer, CallError, Client, Request, Signals};
+use funk::{Answer, CallError, Client, Request, ShardId, Signals};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;

@@ -1,10 +1,10 @@
 //! The output of `funk call`: a line for each call, progress on a terminal, and a summary.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use funk::ids::ShardId;
-use funk::{CallError, Epoch, NodeId};
+use funk::internal::lock;
+use funk::{CallError, Epoch, NodeId, ShardId};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
@@ -243,7 +243,7 @@ impl Report {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.counts)
     }
 }
 

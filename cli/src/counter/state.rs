@@ -165,7 +165,8 @@ impl ReplicatedState for CounterState {
 mod tests {
     use super::super::protocol::decode;
     use super::*;
-    use funk::ids::{Epoch, LogIndex};
+    use funk::Epoch;
+    use funk::ids::LogIndex;
 
     fn state() -> CounterState {
         CounterState {

@@ -6,12 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use funk::ids::{Epoch, ShardId};
 use funk::internal::extension::Watched;
 use funk::typed::Message;
 use funk::{
-    Applied, Builder, Cluster, ReplicatedState, RestoreError, Service, ServiceError,
-    ServiceRequest, ShardGuard, StartError,
+    Applied, Builder, Cluster, Epoch, ReplicatedState, RestoreError, Service, ServiceError,
+    ServiceRequest, ShardGuard, ShardId, StartError,
 };
 use funk_state::{Entities, Entity, Kind};
 use serde::{Deserialize, Serialize};

@@ -4,11 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::NodeId;
 use funk::engine::placement::minimum_moves;
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, ShardId};
 use funk::time::Time;
+use funk::{Epoch, NodeId, ShardId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::Serialize;

@@ -6,9 +6,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Instance, NameError};
+use funk::ids::NameError;
 use funk::transport::{Transport, TransportError};
-use funk::{Cluster, NodeId, NodeState, Role, StartError};
+use funk::{Cluster, Instance, NodeId, NodeState, Role, StartError};
 use funk_quic::{Authority, Credentials, QuicConfig, QuicTransport};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -350,7 +350,7 @@ impl Fleet {
         let live = self.live();
         let votes =
             |node: &&Arc<LiveNode>| matches!(node.cluster.role(), Role::Follower | Role::Leader);
-        let expected = live.len().min(funk::builder::DEFAULT_VOTERS);
+        let expected = live.len().min(funk::defaults::DEFAULT_VOTERS);
         live.iter().filter(votes).count() >= expected
     }
 }

@@ -10,11 +10,12 @@
 //!
 //! What the service certainly did not execute is asked for again until the deadline, as any client would.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::ShardId;
+use funk::ShardId;
+use funk::internal::lock;
 use funk::key::shard_of;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -230,7 +231,7 @@ impl Requests {
     }
 
     fn locked(&self) -> MutexGuard<'_, Results> {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.results)
     }
 }
 

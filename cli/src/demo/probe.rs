@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::{Epoch, ShardId};
 use funk::time::Time;
-use funk::{Answer, CallError, Request};
+use funk::{Answer, CallError, Epoch, Request, ShardId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinHandle;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use funk::internal::lock;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
 
@@ -37,7 +38,7 @@ impl Progress {
 
     /// What is happening now.
     pub(crate) fn say(&self, what: &str) {
-        what.clone_into(&mut self.what.lock().unwrap_or_else(PoisonError::into_inner));
+        what.clone_into(&mut lock(&self.what));
         if self.redraws.is_none() {
             self.bar.set_message(what.to_owned());
         }

@@ -19,7 +19,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use funk::Signals;
@@ -47,10 +47,6 @@ const DESCENDANTS_INTERVAL: Duration = Duration::from_secs(1);
 const REPEATED_SIGNAL: Duration = Duration::from_millis(300);
 /// How long interrupted tests may take to exit.
 const TEST_GRACE: Duration = Duration::from_secs(2);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(crate) async fn run(arguments: DevArgs) -> Result<u8, Failure> {
     let mut signals = Signals::new().map_err(Failure::error)?;

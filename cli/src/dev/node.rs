@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use funk::NodeStatus;
+use funk::internal::lock;
 use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -18,12 +19,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use super::POLL_INTERVAL;
 use super::data_dir::{DataDir, SECRET_FILE};
 use super::options::{Declaration, Shared};
 use super::process::Process;
 use super::program::{PROGRAM_GRACE, Program};
 use super::report::log_prefix;
-use super::{POLL_INTERVAL, lock};
 use crate::output::children::relay;
 
 /// Below the ports that systems give to clients, so that none is taken while its node is down.

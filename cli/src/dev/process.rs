@@ -8,9 +8,10 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use funk::internal::lock;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 
-use super::{POLL_INTERVAL, lock, process_table};
+use super::{POLL_INTERVAL, process_table};
 
 /// Waits until its input closes, as it does even if `funk dev` gets SIGKILL. Then it kills the process groups in the last line, and
 /// its own. The command starts in that one, so it is never unguarded.

@@ -5,10 +5,10 @@ use std::io;
 use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
+use funk::internal::lock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::lock;
 use crate::output::{self, Queue};
 
 /// Older entries leave the timeline.

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use funk::ids::{ClusterName, Instance};
+use funk::ids::ClusterName;
 use funk::runtime::Environment;
-use funk::{Event, Notice};
+use funk::{Event, Instance, Notice};
 use serde_json::{Map, Value, json};
 
 use crate::output::Queue;

@@ -1,10 +1,11 @@
 //! Measures stalls of the machine itself, with a thread that sleeps for a millisecond at a time and records how late it wakes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::time::Time;
 
 use super::now;
@@ -71,13 +72,7 @@ impl Ticker {
     }
 
     fn gaps<T>(&self, look: impl FnOnce(&Gaps) -> T) -> T {
-        look(
-            &self
-                .shared
-                .gaps
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        look(&lock(&self.shared.gaps))
     }
 }
 
@@ -86,7 +81,7 @@ fn tick(shared: &Shared) {
     while !shared.stopped.load(Ordering::Relaxed) {
         std::thread::sleep(TICK);
         let at = now();
-        let mut gaps = shared.gaps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gaps = lock(&shared.gaps);
         gaps.note(at, at.since(last));
         last = at;
     }

@@ -5,10 +5,11 @@
 //! that were in flight at some moment of the fault's window. The log's stall is the longest time between two
 //! increments that were acknowledged one after the other.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use funk::ids::ShardId;
+use funk::ShardId;
+use funk::internal::lock;
 use funk::time::Time;
 
 /// Windows of all faults, open and closed.
@@ -143,7 +144,7 @@ impl Windows {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

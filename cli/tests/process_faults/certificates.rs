@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk_harness::ports::free_address;
 use funk_quic::{Authority, PeerName, Validity};
 

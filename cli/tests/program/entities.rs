@@ -1,7 +1,6 @@
 //! `funk state` and `funk recover` with a program that has entities.
 
-use funk::state::NoState;
-use funk::{Cluster, typed::Message};
+use funk::{Cluster, NoState, typed::Message};
 use funk_config::Config;
 use funk_state::{Entities, Entity, EntityClient, Kind};
 use serde_json::json;

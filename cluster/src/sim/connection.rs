@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::{Request, response};
 use funk::NodeId;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_http::Sharded;
 use funk_sim::Random;
@@ -17,7 +18,6 @@ use http_body_util::BodyExt;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 use tower::ServiceExt;
 
-use super::lock;
 use super::routes::Routes;
 
 /// The client polls for its response: the order in which a crash would wake its tasks differs between runs.

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use funk::ShardId;
+use funk::internal::lock;
 use funk_state::{Error, Exported, IndexState};
 use futures_util::TryStreamExt;
 use futures_util::future::{try_join_all, try_join3};
 
-use super::{TestCluster, lock};
+use super::TestCluster;
 
 /// Work that fails so many more times is taken to fail for ever. A mock that fails every other call does that once in a million.
 const MAX_RETRIES: u32 = 20;

@@ -8,17 +8,17 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderMap, Request, Response};
+use funk::internal::{Backoff, lock};
 use funk::runtime::Environment;
 use funk_http::EXECUTED;
 use funk_sim::CallFailure;
 use funk_sim::runner::note;
 use http_body::Frame;
 
+use super::EventSource;
 use super::connection::{Balancer, Connection, Part};
-use super::{EventSource, lock};
 
-const FIRST_BACKOFF: Duration = Duration::from_millis(25);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_TEXT_BYTES: usize = 64 << 20;
 
@@ -160,7 +160,7 @@ impl HttpClient {
         }
         let environment = &self.environment;
         let deadline = environment.now() + self.timeout;
-        let (mut backoff, mut may_be_executed) = (FIRST_BACKOFF, false);
+        let (mut backoff, mut may_be_executed) = (BACKOFF.first, false);
         let mut last_status = "none".to_owned();
         while environment.now() < deadline {
             let remaining = deadline.since(environment.now());
@@ -182,7 +182,7 @@ impl HttpClient {
             environment
                 .sleep(delay.min(deadline.since(environment.now())))
                 .await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            backoff = BACKOFF.after(backoff);
         }
         Err(HttpError {
             may_be_executed,

@@ -14,7 +14,6 @@ mod run;
 mod service;
 mod test_cluster;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use check::{Check, check, check_for, check_service};
@@ -26,8 +25,3 @@ pub use test_cluster::TestCluster;
 
 /// One step of the simulation. Long steps make simulated time cheap.
 const TICK: Duration = Duration::from_millis(5);
-
-/// A run has one thread. Its locks only make the clients `Send`.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::{Builder, Client, NodeId, NodeState, Storage};
 use funk_sim::runner::{Trial, note, service_problems, set_calm};
 use funk_sim::{Disk, End, Failure, Random, SimCluster, SimulationConfig};
@@ -18,7 +19,7 @@ use super::http::HttpClient;
 use super::rollout::Rollout;
 use super::routes::Routes;
 use super::test_cluster::{Control, TestCluster, date};
-use super::{TICK, failing_work, lock};
+use super::{TICK, failing_work};
 use crate::{App, BoxError};
 
 /// Few shards make simulated time cheap.

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{Client, NodeId};
 use funk_sim::runner::{note, note_skip, running_handlers, warn};
 use funk_state::EntityClient;
 use funk_state::internal::time::{DueWork, TimeControl};
 
+use super::TICK;
 use super::http::HttpClient;
-use super::{TICK, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a test waits for work that is due. A job may never end, and work may keep causing more.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use funk::Cluster;
+use funk::internal::lock;
 use funk::key::shard_of;
 use mdns_sd::{ServiceDaemon, ServiceEvent, ServiceInfo};
 
@@ -70,7 +71,7 @@ impl Announcement {
     }
 
     pub(super) fn others(&self) -> Vec<SocketAddr> {
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = lock(&self.found);
         found.values().flatten().copied().collect()
     }
 }

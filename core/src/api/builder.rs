@@ -21,9 +21,6 @@ use crate::types::tags::{PREPARES_TAG, Tags, VERSION_TAG};
 use crate::types::timing::Timing;
 
 pub use crate::node::config::{ConfigError, StartError};
-pub use crate::types::settings::{
-    DEFAULT_PREPARE_TIMEOUT, DEFAULT_ROLLOUT_TIMEOUT, DEFAULT_SHARDS, DEFAULT_VOTERS,
-};
 
 /// Maximum number of seed addresses.
 pub const MAX_SEEDS: usize = 64;

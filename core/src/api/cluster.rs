@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use crate::types::ids::{
 use crate::types::key;
 use crate::types::orders::{Order, OrderError};
 use crate::types::shard_map::ShardMap;
+use crate::types::sync::lock;
 use crate::types::tags::{ENDPOINT_PREFIX, TagError, Tags};
 
 /// A node of the cluster, as this node knows it from gossip. See [`Cluster::members`].
@@ -224,11 +225,7 @@ impl Cluster {
     /// Subscribes to this node's events, from now on. A subscriber that falls more than
     /// [`EVENT_BUFFER`](crate::limits::EVENT_BUFFER) events behind is told how many it missed.
     pub fn events(&self) -> Events {
-        let events = self
-            .node
-            .events
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let events = lock(&self.node.events);
         Events(events.as_ref().map(broadcast::Sender::subscribe))
     }
 
@@ -300,7 +297,7 @@ impl Cluster {
     /// # Errors
     ///
     /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied, now or later. After any other
-    /// error it is never applied. Gives up after [`PROPOSE_DEADLINE`](crate::call::PROPOSE_DEADLINE).
+    /// error it is never applied. Gives up after [`PROPOSE_DEADLINE`](crate::limits::PROPOSE_DEADLINE).
     ///
     /// # Cancel safety
     ///
@@ -383,7 +380,7 @@ impl Cluster {
     /// # Errors
     ///
     /// As for [`cordon`](Self::cordon), and [`CordonError::StillOwns`] if the node still has shards after
-    /// [`DRAIN_DEADLINE`](crate::cordon::DRAIN_DEADLINE). The drain then continues.
+    /// [`DRAIN_DEADLINE`](crate::limits::DRAIN_DEADLINE). The drain then continues.
     ///
     /// # Cancel safety
     ///
@@ -404,7 +401,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`OrderError::NotDone`] after [`ORDER_DEADLINE`](crate::orders::ORDER_DEADLINE), though the command may still take effect.
+    /// [`OrderError::NotDone`] after [`ORDER_DEADLINE`](crate::limits::ORDER_DEADLINE), though the command may still take effect.
     /// The other variants of [`OrderError`] say why it was rejected or interrupted.
     ///
     /// # Cancel safety

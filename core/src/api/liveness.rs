@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use crate::runtime::{Environment, Task};
 use crate::transport::BoxFuture;
+use crate::types::sync::lock;
 use crate::types::timing::MIN_PROBE;
 
 type Probe = Arc<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Sync>;
@@ -150,7 +151,7 @@ impl LivenessChecker {
     pub async fn next(&mut self) -> LivenessChange {
         loop {
             for (id, check) in &mut self.checks {
-                let latest = *check.latest.lock().unwrap_or_else(PoisonError::into_inner);
+                let latest = *lock(&check.latest);
                 if let Some(is_alive) = latest.filter(|_| latest != check.reported) {
                     check.reported = latest;
                     let id = id.clone();

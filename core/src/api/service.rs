@@ -75,7 +75,7 @@ pub trait Reason: Into<String> {}
 impl<T: Into<String>> Reason for T {}
 
 /// An error of the service's own. Its bytes reach the caller as
-/// [`CallError::Service`](crate::call::CallError::Service).
+/// [`CallError::Service`](crate::CallError::Service).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServiceError(pub Bytes);
 

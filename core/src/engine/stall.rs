@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::membership::{Member, MemberState};
 use super::{Engine, Event, NodeState, Timer};
+use crate::types::backoff::Backoff;
 use crate::types::ids::{MemberKind, NodeId, RaftId};
 use crate::types::stall::Standstill;
 use crate::types::time::Time;
@@ -19,8 +20,7 @@ const MISSED_PROBES: u32 = 3;
 /// Maximum number of members that are probed.
 const MAX_PROBED: usize = 9;
 /// Initial delay before an unchanged diagnosis is reported again. It doubles each time.
-const REPORT_BACKOFF: Duration = Duration::from_secs(60);
-const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3_600));
 
 /// The schedule and the latest result of the diagnosis.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl StallDetector {
             probes: BTreeMap::new(),
             found: None,
             report_at: now,
-            report_backoff: REPORT_BACKOFF,
+            report_backoff: BACKOFF.first,
         }
     }
 }
@@ -80,14 +80,13 @@ impl Engine {
         self.stall_detector.probes.clear();
         let has_changed = found != self.stall_detector.found;
         if has_changed {
-            self.stall_detector.report_backoff = REPORT_BACKOFF;
+            self.stall_detector.report_backoff = BACKOFF.first;
         }
         if let Some(standstill) = &found
             && (has_changed || self.now >= self.stall_detector.report_at)
         {
             self.stall_detector.report_at = self.now + self.stall_detector.report_backoff;
-            self.stall_detector.report_backoff =
-                (self.stall_detector.report_backoff * 2).min(REPORT_BACKOFF_MAX);
+            self.stall_detector.report_backoff = BACKOFF.after(self.stall_detector.report_backoff);
             self.emit(Event::StandsStill(standstill.clone()));
         }
         self.stall_detector.found = found;

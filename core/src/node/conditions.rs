@@ -1,11 +1,12 @@
 //! The node's list of conditions (rule M19). Any task may change it, and the driver acts on it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::{Command, Node};
 use crate::types::conditions::{Condition, Effect};
 use crate::types::limits::MAX_REASON_BYTES;
+use crate::types::sync::lock;
 
 /// By name. Names are constants, which bounds their number.
 pub(crate) struct Conditions(Mutex<BTreeMap<&'static str, Condition>>);
@@ -16,7 +17,7 @@ impl Conditions {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, Condition>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(crate) fn all(&self) -> Vec<Condition> {

@@ -1,7 +1,9 @@
 //! A node's counters of rare events.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use crate::types::sync::lock;
 
 /// Counts of errors and other rare events, by name, for the status and the metrics.
 #[derive(Default)]
@@ -10,19 +12,19 @@ pub(crate) struct SharedCounters(Mutex<BTreeMap<&'static str, u64>>);
 impl SharedCounters {
     /// Increments a counter and returns its new value.
     pub(crate) fn add(&self, name: &'static str) -> u64 {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.0);
         let count = counts.entry(name).or_default();
         *count += 1;
         *count
     }
 
     pub(crate) fn set_all(&self, values: impl Iterator<Item = (&'static str, u64)>) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.0);
         counts.extend(values);
     }
 
     pub(crate) fn all(&self) -> BTreeMap<&'static str, u64> {
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = lock(&self.0);
         counts.clone()
     }
 }

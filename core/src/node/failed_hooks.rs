@@ -1,11 +1,12 @@
 //! The hooks that have failed during a rollout, which then stalls (rule M22).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::{Node, Status};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, MemberKind};
+use crate::types::sync::lock;
 use crate::types::tags::{HOOKS_TAG, VERSION_TAG};
 
 struct Failure {
@@ -21,7 +22,7 @@ pub(crate) struct FailedHooks(Mutex<BTreeMap<(String, &'static str), Failure>>);
 
 impl FailedHooks {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), Failure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

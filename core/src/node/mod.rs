@@ -20,7 +20,7 @@ mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -42,6 +42,7 @@ use crate::types::call::{Answer, CallError};
 use crate::types::events::{Event, NodeState, Role};
 use crate::types::ids::{ClusterId, ClusterName, Instance, LogIndex, NodeId, Term};
 use crate::types::stall::Standstill;
+use crate::types::sync::lock;
 use crate::types::tags::Tags;
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
@@ -183,7 +184,7 @@ impl Node {
     pub(crate) fn emit(&self, event: Event) {
         self.event_log
             .record(&event, self.environment.wall_nanos() / 1_000_000);
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = lock(&self.events);
         if let Some(events) = events.as_ref() {
             // Fails only if there are no subscribers.
             let _ = events.send(event);

@@ -1,12 +1,13 @@
 //! The shards that a node owns but failed to acquire.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwapOption;
 
 use crate::types::ids::ShardId;
 use crate::types::limits::{MAX_REASON_BYTES, MAX_UNACQUIRED};
+use crate::types::sync::lock;
 
 /// Why a shard could not be acquired.
 #[derive(PartialEq, Eq, Debug)]
@@ -36,7 +37,7 @@ pub(crate) struct Unacquired {
 
 impl Unacquired {
     fn reasons(&self) -> MutexGuard<'_, BTreeMap<ShardId, Arc<Cause>>> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reasons)
     }
 
     /// The `acquire` hook of a service failed for these shards.

@@ -1,11 +1,12 @@
 //! The cluster id that incoming raft messages must carry, and that outgoing ones do.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::log_record::Origin;
 use super::log_store::Stores;
 use crate::types::ids::ClusterId;
+use crate::types::sync::lock;
 
 /// One per raft member. Clones share it.
 ///
@@ -40,7 +41,7 @@ impl AcceptedCluster {
     }
 
     fn accepted(&self) -> MutexGuard<'_, Accepted> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.accepted)
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterId> {

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use crate::runtime::{Environment, Worker};
 use crate::types::ids::{Epoch, LogIndex, ShardId};
 use crate::types::limits::MAX_STATE_BYTES;
 use crate::types::state::{Applied, ReplicatedState};
+use crate::types::sync::lock;
 
 /// How often waiters are woken while a batch is applied. Waking them for each entry would cost more than applying it.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(1);
@@ -71,7 +72,7 @@ impl SharedState {
     }
 
     fn lock(&self) -> MutexGuard<'_, CombinedState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 
     /// Restores the initial state, after any call in progress has returned. The extension's is reset when raft opens it.
@@ -305,7 +306,7 @@ impl Application {
 
 impl Shared {
     fn mark(&self) -> MutexGuard<'_, Option<Mark>> {
-        self.mark.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.mark)
     }
 
     /// Whether all queued jobs have completed.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,6 +21,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::collect::CollectMap;
 use crate::types::ids::RaftId;
 use crate::types::limits::MAX_LOG_BYTES;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// Bytes of new entries that trigger a snapshot, unless the latest one is over twice as large. Openraft only counts entries,
@@ -59,7 +60,7 @@ pub(super) struct Sending {
 
 impl Receivers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RaftId, Receiver>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(super) fn begin(&self, to: &RaftId, snapshot: SavedSnapshot) -> Sending {

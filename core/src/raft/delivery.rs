@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
-use super::transfer::lock;
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::RaftId;
+use crate::types::sync::lock;
 
 /// The latest delivery to each member. Clones share them.
 #[derive(Clone, Default)]

@@ -8,17 +8,17 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::cleaner::Cleaner;
 use super::log_record::{Head, LogRecord};
-use super::transfer::lock;
 use super::types::LogId;
 use crate::runtime::{Environment, Worker};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timeout_scale::RecentDurations;
 use crate::wal::files::Files;
@@ -233,11 +233,11 @@ impl Journal {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.writer)
     }
 
     /// Locks the queue. Fails if the journal has failed or is closed.
@@ -354,9 +354,7 @@ impl Journal {
     }
 
     fn sync_latencies(&self) -> MutexGuard<'_, RecentDurations> {
-        self.sync_latencies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sync_latencies)
     }
 
     /// The typical recent time to make a batch durable.
@@ -374,7 +372,7 @@ impl Journal {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = lock(&self.thread);
         let worker = match &mut *thread {
             Some(worker) => worker,
             none => none.insert(environment.worker("funk-log")?),
@@ -502,7 +500,7 @@ impl Journal {
         if let (true, Err(error)) = (was_open, closed) {
             tracing::error!(%error, "the end of the log could not be written");
         }
-        *self.thread.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.thread) = None;
     }
 
     /// Overrides the segment size, for tests.

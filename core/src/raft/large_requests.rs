@@ -9,9 +9,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteResponse;
 
 use super::LocalMember;
-use super::transfer::lock;
 use super::types::TypeConfig;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// A smaller request takes at most about an election timeout of `lan`, even on the slowest supported link (rule R8).

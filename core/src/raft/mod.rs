@@ -33,7 +33,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,6 +48,7 @@ use crate::types::collect::CollectMap;
 use crate::types::ids::{ClusterId, Instance, LogIndex, RaftId, StoreId, Term};
 use crate::types::limits::{MAX_LOG_BYTES, MAX_STATE_BYTES, MAX_UNAPPLIED_BYTES};
 use crate::types::settings::Settings;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
@@ -485,11 +486,11 @@ impl RaftHandle {
 
 impl LocalMember {
     fn tasks(&self) -> MutexGuard<'_, Vec<Task<()>>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tasks)
     }
 
     fn incoming(&self) -> MutexGuard<'_, Option<IncomingSnapshot>> {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.incoming)
     }
 
     /// Sending fails only if the driver has exited, which means that the node is stopping.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use crate::types::ids::RaftId;
+use crate::types::sync::lock;
 
 /// One counter for each member that this node has a client for. Clones share them.
 #[derive(Clone, Default)]
@@ -16,7 +17,7 @@ pub(super) struct ReversionCount(Arc<AtomicU64>);
 
 impl Reversions {
     pub(super) fn of(&self, member: &RaftId) -> ReversionCount {
-        let mut counters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.0);
         let shared = counters.get(member).and_then(Weak::upgrade);
         ReversionCount(shared.unwrap_or_else(|| {
             counters.retain(|_, counter| counter.strong_count() > 0);

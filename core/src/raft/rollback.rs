@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,6 +23,7 @@ use super::types::{LogId, MemberAddr, TypeConfig, Vote, index_of};
 use crate::engine::Input;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{RaftId, StoreId};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// Minimum timeout of the check with adaptive timing. A member needs this long after its start to measure the network.
@@ -60,7 +61,7 @@ impl RollbackGuard {
     }
 
     fn reported(&self) -> MutexGuard<'_, Reported> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reported)
     }
 
     /// Waits until the check has finished.

@@ -1,7 +1,7 @@
 //! The encoding of a snapshot, and access to its bytes in memory or on disk.
 
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +15,7 @@ use crate::engine::log::entry::LogMessageError;
 use crate::runtime::Environment;
 use crate::types::ids::{ClusterId, Epoch, LogIndex, ShardId};
 use crate::types::state::SnapshotWriter;
+use crate::types::sync::lock;
 use crate::types::versions::{FIRST, VersionRange};
 use crate::wal::files::Files;
 use crate::wal::snapshot_file;
@@ -273,7 +274,7 @@ fn part(pieces: &[Bytes], offset: u64) -> Bytes {
 
 impl Stored {
     fn read(&self, offset: u64) -> io::Result<Bytes> {
-        let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let snapshot = lock(&self.snapshot);
         let read = snapshot.as_ref().expect("not dropped yet").read(offset);
         read.map_err(|fault| fault.at(&*self.files).into())
     }

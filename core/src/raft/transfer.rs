@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -22,6 +22,7 @@ use super::types::{RpcError, Vote};
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{LogIndex, RaftId, Term};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// The transfers of one raft member, in both directions. Clones share them.
@@ -36,10 +37,6 @@ struct Session {
     update: Box<dyn Update>,
     /// Keeps the log for the member, from the last round on.
     kept_log: Option<Sending>,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Transfers {

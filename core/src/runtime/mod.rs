@@ -16,7 +16,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ use rand_chacha::rand_core::SeedableRng;
 use tokio::sync::Notify;
 
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timeout_scale::TimeoutScale;
 
@@ -464,7 +465,7 @@ impl Environment {
     pub fn resume(&self) {
         let Some(gate) = &self.0.gate else { return };
         gate.paused.store(false, Ordering::SeqCst);
-        let woken = std::mem::take(&mut *gate.woken.lock().unwrap_or_else(PoisonError::into_inner));
+        let woken = std::mem::take(&mut *lock(&gate.woken));
         woken.into_values().for_each(Waker::wake);
     }
 
@@ -484,9 +485,7 @@ impl Environment {
     /// still from then on; otherwise it would bring down the whole simulation.
     pub fn take_panics(&self) -> Vec<String> {
         let gate = self.0.gate.as_ref();
-        gate.map_or_else(Vec::new, |gate| {
-            std::mem::take(&mut *gate.panics.lock().unwrap_or_else(PoisonError::into_inner))
-        })
+        gate.map_or_else(Vec::new, |gate| std::mem::take(&mut *lock(&gate.panics)))
     }
 
     /// Wakes all tasks of a simulated node. While they are abandoned, a task that is dropped runs no destructors.
@@ -540,7 +539,7 @@ impl<F: Future> Future for Gated<F> {
             return this.future.poll(cx);
         };
         if gate.paused.load(Ordering::SeqCst) {
-            let mut woken = gate.woken.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut woken = lock(&gate.woken);
             woken.insert(*this.birth, cx.waker().clone());
             // `resume` may have come between the look and the lock.
             if gate.paused.load(Ordering::SeqCst) {
@@ -553,7 +552,7 @@ impl<F: Future> Future for Gated<F> {
         let polled = catch_unwind(AssertUnwindSafe(|| this.future.poll(cx)));
         polled.unwrap_or_else(|panic| {
             *this.has_panicked = true;
-            let mut panics = gate.panics.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut panics = lock(&gate.panics);
             panics.push(panic_message(&*panic).to_owned());
             Poll::Pending
         })

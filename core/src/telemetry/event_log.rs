@@ -1,11 +1,12 @@
 //! A bounded log of a node's recent events, which clients can query.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::events::Event;
+use crate::types::sync::lock;
 
 /// Maximum number of events kept.
 const MAX_EVENTS: usize = 1_000;
@@ -52,7 +53,7 @@ impl EventLog {
     }
 
     fn events(&self) -> MutexGuard<'_, VecDeque<PastEvent>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

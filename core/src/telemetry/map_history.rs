@@ -1,7 +1,7 @@
 //! A bounded history of shard map changes and their reasons, which explains why a shard moved.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::log::state::Change;
 use crate::types::ids::{LogIndex, NodeId, ShardId, WorkerId};
 use crate::types::shard_map::{MapMember, ShardMap};
+use crate::types::sync::lock;
 
 /// Maximum number of changes kept.
 const MAX_CHANGES: usize = 1_000;
@@ -195,7 +196,7 @@ impl History {
     }
 
     fn changes(&self) -> MutexGuard<'_, VecDeque<MapChange>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

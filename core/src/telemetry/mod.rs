@@ -2,11 +2,11 @@
 //! measured cost (rule M16).
 
 pub(crate) mod event_log;
-pub mod health;
+pub(crate) mod health;
 pub(crate) mod map_history;
 pub(crate) mod metrics;
 pub(crate) mod plan;
 pub(crate) mod simulated;
 pub(crate) mod spans;
-pub mod status;
+pub(crate) mod status;
 pub(crate) mod traffic;

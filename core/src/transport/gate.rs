@@ -1,13 +1,14 @@
 //! [`ClusterGate`], by which a transport keeps two clusters of one name apart (rule B4).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::mpsc;
 
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, NodeId};
 use crate::types::peer::Rival;
+use crate::types::sync::lock;
 
 /// Capacity of the queue of refused peers for the node. Overflow is dropped: those peers dial again.
 const REFUSED_QUEUE: usize = 64;
@@ -58,15 +59,15 @@ impl ClusterGate {
 
     /// The node's cluster, or `None` while it has not joined one.
     pub fn cluster(&self) -> Option<ClusterId> {
-        *self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.cluster)
     }
 
     pub(crate) fn set_cluster(&self, cluster: Option<ClusterId>) {
-        *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        *lock(&self.cluster) = cluster;
     }
 
     pub(crate) fn set_followed(&self, cluster: Option<ClusterId>) {
-        *self.followed.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        *lock(&self.followed) = cluster;
     }
 
     /// A number to send with the cluster id, for the peer's [`check_ranked`](Self::check_ranked).
@@ -102,7 +103,7 @@ impl ClusterGate {
         let Some(theirs) = theirs else {
             return Ok(());
         };
-        let followed = *self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let followed = *lock(&self.followed);
         let none = self.joins_no_cluster && !mutated(Mutant::StrangerJoins);
         let Some(ours) = self.cluster().or(followed).or(none.then_some(ClusterId(0))) else {
             return Ok(());

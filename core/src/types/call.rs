@@ -262,7 +262,7 @@ pub enum ProposeError {
 pub struct Proposed {
     /// Index of the entry in the log.
     pub index: LogIndex,
-    /// What [`ReplicatedState::apply`](crate::state::ReplicatedState::apply) returned on the leader.
+    /// What [`ReplicatedState::apply`](crate::ReplicatedState::apply) returned on the leader.
     pub response: Bytes,
 }
 

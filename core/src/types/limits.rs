@@ -1,7 +1,6 @@
 //! Limits on names, messages, queues and state, with their reasons.
 //!
-//! A limit that concerns one feature is defined beside it, for example [`MAX_SEEDS`](crate::builder::MAX_SEEDS),
-//! [`MAX_ADDRESSES`](crate::client::MAX_ADDRESSES) and [`MAX_FAILOVER`](crate::timing::MAX_FAILOVER).
+//! A limit that concerns one feature is defined beside it.
 
 use std::time::Duration;
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::files::{File, Files, Lock};
+use crate::types::sync::lock;
 
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -20,10 +21,6 @@ struct MemoryFile(Arc<Mutex<Contents>>);
 struct Contents {
     pieces: BTreeMap<u64, Vec<u8>>,
     len: u64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Splits a range of a file into the number of each piece, the offset in it, and the range relative to `offset`.

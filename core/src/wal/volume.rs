@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use super::files::{File, Files, Space};
 use super::{StorageError, sync_dir};
 use crate::runtime::{Environment, Worker};
+use crate::types::sync::lock;
 
 /// The file's name. It has no store id, so that a recovery can keep the file.
 pub const FILE: &str = "entities";
@@ -136,11 +137,7 @@ impl Volume {
     /// The size of the file system, if it is known. Blocks.
     pub fn space(&self) -> Option<Space> {
         let space = self.0.files.space();
-        *self
-            .0
-            .known_space
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = space;
+        *lock(&self.0.known_space) = space;
         space
     }
 
@@ -151,11 +148,7 @@ impl Volume {
 
     /// The latest result of [`space`](Self::space). Does not block.
     pub fn known_space(&self) -> Option<Space> {
-        *self
-            .0
-            .known_space
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0.known_space)
     }
 
     /// Whether the directory has the [`PARTIAL_MARK`].

@@ -1,12 +1,13 @@
 //! Peers that this node cannot reach directly, and the relay for each (rule C8).
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// Minimum time between two log messages about the same peer.
@@ -84,7 +85,7 @@ impl Detours {
     }
 
     fn checks(&self) -> MutexGuard<'_, Checks> {
-        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.checks)
     }
 }
 

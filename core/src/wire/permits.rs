@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::transport::Stream;
 use crate::types::limits::{MAX_CALLS_TO_PEER, MAX_CALLS_TO_SERVICE, MAX_STREAMS_TO_PEER};
+use crate::types::sync::lock;
 
 /// The limits for all peers. Cheap to clone; clones share them.
 #[derive(Clone, Default)]
@@ -133,7 +134,7 @@ impl CallLimits {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Peer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn semaphores(

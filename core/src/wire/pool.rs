@@ -17,6 +17,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::{Peer, Stream};
 use crate::types::ids::PeerAddr;
 use crate::types::limits::MAX_FRAME_BYTES;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// How long a stream is reused. Bounded so that streams move to a better connection when there is one, and so that streams to
@@ -207,7 +208,7 @@ impl StreamPool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 }
 

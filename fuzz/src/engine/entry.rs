@@ -8,9 +8,10 @@ use funk::engine::Cordon;
 use funk::engine::map_encoding::encode_assignment;
 use funk::engine::orders::StandingOrder;
 use funk::engine::shard_map::{Assignment, MapMember};
-use funk::ids::{BootId, Epoch, Instance, LogIndex, ShardId, Term, WorkerId};
+use funk::ids::{BootId, LogIndex, Term, WorkerId};
 use funk::log_message::LogMessage;
 use funk::timing::LeaseSpans;
+use funk::{Epoch, Instance, ShardId};
 
 use super::hostile::{MAX_LIST, Number, Truth, name};
 

@@ -10,13 +10,11 @@ use funk::engine::Tags;
 use funk::engine::bootstrap::{BootstrapMessage, Invite, Refusal, Status};
 use funk::engine::message::{Grant, Message, Ping, Pong};
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{
-    BootId, ClusterId, Instance, LogIndex, MemberKind, NodeId, RaftId, ShardId, StoreId, Term,
-};
+use funk::ids::{BootId, ClusterId, LogIndex, RaftId, StoreId, Term};
 use funk::time::Time;
-use funk::timing::Timing;
 use funk::versions::{FIRST, VersionRange};
 use funk::wire::encode_datagram;
+use funk::{Instance, MemberKind, NodeId, ShardId, Timing};
 
 /// Elements of a list in a made-up message: more would not fit a datagram.
 pub(super) const MAX_LIST: usize = 16;

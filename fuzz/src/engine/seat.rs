@@ -1,6 +1,7 @@
 //! One node: its engine, its store and its hooks.
 
 use funk::settings::Settings;
+use funk::{Epoch, Instance, MemberKind, ShardId, Timing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -9,13 +10,10 @@ use funk::engine::replicated::Replicated;
 use funk::engine::{
     Engine, EngineConfig, Event, Input, MemberChange, NodeState, Output, RaftMembers, Tags,
 };
-use funk::ids::{
-    BootId, ClusterId, Epoch, Instance, MemberKind, PeerAddr, RaftId, ShardId, StoreId, Term,
-};
+use funk::ids::{BootId, ClusterId, PeerAddr, RaftId, StoreId, Term};
 use funk::limits::MAX_DATAGRAM_BYTES;
 use funk::log_message::LogMessage;
 use funk::time::Time;
-use funk::timing::Timing;
 use funk::wire::{decode_datagram, encode_datagram};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use funk::Instance;
 use funk::engine::map_encoding::decode_map;
 use funk::engine::message::Message;
 use funk::engine::replicated::Replicated;
 use funk::engine::{Input, NodeState, RaftMembers};
-use funk::ids::{ClusterId, Instance, PeerAddr, RaftId, Term};
+use funk::ids::{ClusterId, PeerAddr, RaftId, Term};
 use funk::log_message::LogMessage;
 use funk::time::Time;
 use funk::transport::{Peer, PeerKind};

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use funk::ids::{LogIndex, MemberKind, Term};
+use funk::ids::{LogIndex, Term};
 use funk::status::MemberStatus;
-use funk::{Cluster, MapChange, NodeId, PhaseTimes, ShardId, ShardMap, ShardMove, TrafficCounts};
+use funk::{
+    Cluster, MapChange, MemberKind, NodeId, PhaseTimes, ShardId, ShardMap, ShardMove, TrafficCounts,
+};
 use serde::Serialize;
 
 use super::node::NodeSummary;

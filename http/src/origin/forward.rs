@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::Backoff;
 use funk::runtime::Task;
 use funk::transport::Stream;
 use funk::{Answer, CallError, Cluster, Metadata, NodeId};
@@ -34,8 +35,8 @@ use crate::wire::tunnel::{BodySender, accept_bodies, accept_upgrade};
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// How often to retry an owner that does not run the application yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The first backoff after an owner has declined a request. It doubles up to [`RETRY_INTERVAL`].
-const DECLINED_BACKOFF: Duration = Duration::from_millis(5);
+/// The backoff after an owner has declined a request.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), RETRY_INTERVAL);
 /// The fraction of a request's time by which the owner may time it out earlier than this node: clocks drift, and the owner's
 /// reading of this node's clock is not fresh (rule C4 of the protocol).
 const ENDS_EARLY: u32 = 8;
@@ -171,7 +172,7 @@ pub(crate) async fn forward(
         }
         None => None,
     };
-    let mut backoff = DECLINED_BACKOFF;
+    let mut backoff = BACKOFF.first;
     loop {
         if let Some(whole) = unmarked.take_if(|_| *was_begun) {
             head.headers
@@ -192,7 +193,7 @@ pub(crate) async fn forward(
                         .await;
                 }
                 environment.sleep(backoff).await;
-                backoff = RETRY_INTERVAL.min(backoff * 2);
+                backoff = BACKOFF.after(backoff);
             }
             Ok(reply) => return forward.respond(reply, outer).await,
             Err(CallError::Ambiguous(_)) if is_repeatable && !call_retries && !is_late => {

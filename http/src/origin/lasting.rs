@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::limits::MAX_CALLS_TO_SERVICE;
 use funk::time::Time;
 use funk::{Cluster, NodeId};
@@ -32,7 +33,7 @@ struct Queue {
 
 impl Lasting {
     fn queue(&self, owner: &NodeId) -> Arc<Queue> {
-        let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = lock(&self.0);
         if !owners.contains_key(owner) {
             // Names come and go.
             owners.retain(|_, queue| queue.permits.available_permits() < MAX_LASTING);

@@ -11,11 +11,12 @@ mod request;
 mod tests;
 mod window;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use funk::Cluster;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use tokio::sync::oneshot;
@@ -145,7 +146,7 @@ impl Limiter {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Gives the queues an input, and carries out their outputs.

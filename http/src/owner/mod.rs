@@ -4,11 +4,12 @@ pub(crate) mod application;
 pub(crate) mod running;
 pub(crate) mod shard;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use funk::internal::extension::Extension;
+use funk::internal::lock;
 use funk::runtime::Task;
 use funk::transport::{BoxFuture, Stream};
 use funk::{ServiceError, ServiceRequest};
@@ -215,7 +216,7 @@ impl Interims {
     }
 
     fn send(&self, response: Response<()>) {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = lock(&self.sent);
         if sent.0 == MAX_INTERIM_RESPONSES {
             return;
         }
@@ -243,12 +244,7 @@ impl Interims {
 
     /// Waits until they have arrived, so that the final response does not overtake them.
     async fn flush(&self) {
-        let last = self
-            .sent
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .1
-            .take();
+        let last = lock(&self.sent).1.take();
         if let Some(last) = last {
             let _ = last.await;
         }

@@ -5,10 +5,11 @@
 //! within a call, and cannot run after its origin has given up (rule C4).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk::{Epoch, ServiceError};
@@ -82,7 +83,7 @@ impl Running {
 
     /// Handlers run code of the application when they are dropped, so that must not happen under this lock.
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entries)
     }
 
     fn register(self: &Arc<Self>, exchange: u64, suspended: Option<Handler>) -> Registration {

@@ -4,9 +4,10 @@
 //! of such tasks would take a whole core. No safety depends on this module, since a stream checks its guard at each poll.
 
 use std::pin::pin;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::{Event, Notice};
 use futures_util::FutureExt;
 use tokio::sync::watch;
@@ -42,7 +43,7 @@ impl Streams {
 
     /// `None` if the node has stopped.
     fn alarm(&self, shard: &Shard) -> Option<watch::Receiver<()>> {
-        let mut alarm = self.alarm.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alarm = lock(&self.alarm);
         let generation = shard.lease_generation();
         if alarm.generation == generation
             && let Some(sender) = alarm.sender.upgrade()

@@ -1,10 +1,11 @@
 //! Holds the body of a request while the lease is out, and cuts it with its response (rules S6a and S6b).
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Task;
 use funk::transport::BoxFuture;
 use http_body::{Body as _, Frame, SizeHint};
@@ -35,10 +36,6 @@ enum Passage {
     /// Nothing is left to pass.
     Complete,
     Closed,
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Replaces a guarded passage. The others are final.

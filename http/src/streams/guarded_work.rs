@@ -4,10 +4,11 @@
 //! the shard. Managed work is also held while the lease is out (rule S6a), and is ended early in a hand-over.
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Task;
 
 use super::{Gate, Streams};
@@ -65,7 +66,7 @@ struct Running<T> {
 
 impl<T> Shared<T> {
     fn state(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Changes the state, and wakes the tasks that wait for the work.

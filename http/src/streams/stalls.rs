@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::sync::{oneshot, watch};
@@ -65,7 +66,7 @@ impl Stalls {
     }
 
     fn readers(&self) -> MutexGuard<'_, Readers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn charge(&self, bytes: usize, evict: oneshot::Sender<()>) -> Charge<'_> {

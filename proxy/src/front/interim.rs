@@ -4,10 +4,11 @@
 //! written the previous response by then, and gets the final one only when the queue is empty.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk_http::internal::proxy::{Interim, remove_hops};
 use http::header::CONTENT_LENGTH;
 use http::{Response, StatusCode};
@@ -32,7 +33,7 @@ struct State {
 
 impl Interims {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Accepts interim responses until [`finish`](Self::finish) is called.

@@ -1,9 +1,10 @@
 //! TLS towards clients, with a certificate that is reloaded when its files change.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::transport::TransportError;
 use funk_quic::internal::files;
 use rustls::ServerConfig;
@@ -80,7 +81,7 @@ impl Tls {
     }
 
     fn current(&self) -> MutexGuard<'_, (Identity, Arc<ServerConfig>)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current)
     }
 
     pub(super) fn acceptor(&self) -> TlsAcceptor {

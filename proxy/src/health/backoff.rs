@@ -6,9 +6,8 @@ use funk::Timing;
 
 /// A program that is unhealthy for this long has lost its shards (rule M10).
 const UNREADY_AFTER: Duration = Timing::auto().unready_after;
-/// The backoff after the first failure. It doubles with each further one.
-const FIRST: Duration = Duration::from_secs(2);
-const MAX: Duration = Duration::from_secs(128);
+const WAITS: funk::internal::Backoff =
+    funk::internal::Backoff::new(Duration::from_secs(2), Duration::from_secs(128));
 /// From this failure on, even a quick restart has a backoff. That must exceed [`UNREADY_AFTER`], so that the shards move.
 const CRASH_LOOP: u32 = 3;
 /// Failures are forgotten when the program has been healthy for this long after its backoff.
@@ -38,8 +37,7 @@ impl Backoff {
             let is_long = now - since >= UNREADY_AFTER;
             self.failures += u32::from(has_exited || is_long);
             if is_long || since < until || (has_exited && self.failures >= CRASH_LOOP) {
-                let doubled = FIRST.saturating_mul(2_u32.saturating_pow(self.failures - 1));
-                self.until = Some(now + doubled.min(MAX));
+                self.until = Some(now + WAITS.doubled(self.failures - 1));
             } else if has_exited {
                 self.until = Some(now);
             }

@@ -1,11 +1,12 @@
 //! The program's hooks for planned moves: `--prepare`, `--export` and `--import`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use clap::Args;
+use funk::internal::lock;
 use funk::limits::MAX_EXPORT_BYTES;
 use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
 use funk::{Cluster, Epoch, OwnedShard, ShardId};
@@ -61,10 +62,6 @@ pub(crate) struct Moves {
     bulks: Mutex<BTreeMap<ShardId, u64>>,
     /// Which process has imported the final state of each shard, for which epoch. `--acquire` may be repeated, but an import must not.
     imported: Mutex<BTreeMap<ShardId, (Epoch, u64)>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn without_token(shard: ShardId) -> OwnedShard {

@@ -1,9 +1,10 @@
 //! The requests to `--export` and `--import`. They come in bursts while shards are paused, so they reuse their connections.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use http::{HeaderMap, Response};
 
 use crate::upstream::Upstream;
@@ -32,10 +33,7 @@ impl TransferHook {
 
     /// Closes the connections that have expired, and returns the others.
     fn idle(&self) -> MutexGuard<'_, Vec<(HookConnection, Instant)>> {
-        let (mut idle, now) = (
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner),
-            Instant::now(),
-        );
+        let (mut idle, now) = (lock(&self.idle), Instant::now());
         idle.retain(|(connection, until)| now < *until && !connection.probe().is_closed());
         idle
     }

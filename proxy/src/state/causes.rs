@@ -1,8 +1,9 @@
 //! Why a program runs, for the idempotency keys of its calls (rule E28).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use funk::internal::lock;
 use funk_state::internal::blob::{Admission, Cause};
 use http::HeaderValue;
 
@@ -81,7 +82,7 @@ impl Default for RouteCauses {
 
 impl RouteCauses {
     fn state(&self) -> MutexGuard<'_, Routes> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn open(&self, cause: Arc<Cause>) -> (HeaderValue, OpenRoute<'_>) {

@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{Epoch, ShardId};
 use funk_http::Shard;
@@ -127,7 +128,7 @@ impl Default for SocketGuards {
 
 impl SocketGuards {
     fn kept(&self) -> MutexGuard<'_, BTreeMap<(ShardId, Epoch), Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.kept)
     }
 
     /// Notes a socket, which is open until the result is dropped.

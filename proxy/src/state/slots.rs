@@ -1,9 +1,10 @@
 //! Limits how many requests for one key are in the program at once. The others wait here in order, and occupy no worker.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk_http::internal::proxy::{Failure, LimitedRequest};
 use funk_state::internal::blob::KindName;
 use funk_state::limits::MAX_WAITING;
@@ -55,7 +56,7 @@ impl Slots {
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.keys)
     }
 
     /// Waits for a slot, unless too many requests are waiting already. Cancel safe.

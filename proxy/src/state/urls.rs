@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_state::Entities;
 use funk_state::internal::blob::KindName;
@@ -113,7 +114,7 @@ impl Urls {
     }
 
     fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sessions)
     }
 
     pub(super) fn create(self: &Arc<Self>, kind: &KindName) -> Url {

@@ -1,9 +1,10 @@
 //! What the program can wait for beside its transaction: the commit of its response, and the end of a job.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_state::internal::blob::job_outcome;
 use funk_state::{EntityClient, JobOutcome};
@@ -28,7 +29,7 @@ pub(super) struct Outcomes(Mutex<BTreeMap<u128, Inquiry>>);
 
 impl Outcomes {
     fn inquiries(&self) -> MutexGuard<'_, BTreeMap<u128, Inquiry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Send on the result once the commit is durable, and drop it otherwise.

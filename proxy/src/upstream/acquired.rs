@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{Epoch, OwnedShard, ShardId};
 use serde_json::json;
@@ -37,10 +38,6 @@ pub(crate) struct Acquired {
     generation: AtomicU64,
     /// The connection that is kept open.
     kept: Mutex<Option<Arc<Probe>>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What is posted to `--acquire` and `--release`.

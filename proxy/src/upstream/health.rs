@@ -1,9 +1,10 @@
 //! The program's health, which is the node's health: what requests and probes find out, and what follows from it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use funk::internal::lock;
 use funk_http::Shard;
 use tokio::sync::{Notify, watch};
 
@@ -68,7 +69,7 @@ impl Health {
     }
 
     pub(crate) fn traffic(&self) -> MutexGuard<'_, Traffic> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.traffic)
     }
 
     /// Records that a request is about to be sent. Fails if the program hangs: the request would time out, and could then not be

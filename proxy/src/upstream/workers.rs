@@ -1,8 +1,9 @@
 //! Keeps timers, messages and jobs from taking all workers of the program (rule Q6 of `docs/internals/overload.md`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::{Backoff, lock};
 use funk_state::internal::blob::Background;
 use futures_util::future::try_join_all;
 use tokio::io::AsyncWriteExt;
@@ -17,8 +18,7 @@ const MAX_MEASURED: usize = 64;
 /// How long a measurement waits for a free worker, and so the longest that it keeps requests from one.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The backoff after a measurement that has found no further workers. They may only have been busy.
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(64);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(64));
 /// Occupies a worker of servers such as gunicorn, and reaches no handler.
 const INCOMPLETE_REQUEST: &[u8] = b"OPTIONS / HTTP/1.1\r\n";
 
@@ -53,7 +53,7 @@ impl Workers {
                 limit: 1,
                 running: [0; 2],
                 measure_at: Instant::now(),
-                backoff: MIN_BACKOFF,
+                backoff: BACKOFF.first,
             }),
             freed: Notify::new(),
             turns: Default::default(),
@@ -61,13 +61,13 @@ impl Workers {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// The next process may have fewer workers.
     pub(super) fn forget(&self) {
         let mut state = self.state();
-        (state.limit, state.backoff, state.measure_at) = (1, MIN_BACKOFF, Instant::now());
+        (state.limit, state.backoff, state.measure_at) = (1, BACKOFF.first, Instant::now());
     }
 
     /// Waits until the program can spare a worker. Cancel safe.
@@ -89,7 +89,7 @@ impl Workers {
                 let is_due = state.measure_at <= Instant::now();
                 if is_due {
                     state.measure_at = Instant::now() + state.backoff;
-                    state.backoff = MAX_BACKOFF.min(2 * state.backoff);
+                    state.backoff = BACKOFF.after(state.backoff);
                 }
                 (is_due.then(|| 2 * state.limit), state.measure_at)
             };
@@ -107,7 +107,7 @@ impl Workers {
             true => limit,
             false => usize::MAX,
         };
-        (state.backoff, state.measure_at) = (MIN_BACKOFF, Instant::now());
+        (state.backoff, state.measure_at) = (BACKOFF.first, Instant::now());
         self.freed.notify_waiters();
     }
 }
@@ -126,7 +126,7 @@ async fn has_more_workers_than(program: &Upstream, count: usize) -> bool {
     let has_more = matches!(timeout(MEASURE_TIMEOUT, measure).await, Ok(Ok(())));
     for stream in occupied {
         // Some servers respond all the same, and would log a broken pipe.
-        tokio::spawn(timeout(MIN_BACKOFF, await_close(stream)));
+        tokio::spawn(timeout(BACKOFF.first, await_close(stream)));
     }
     has_more
 }

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use funk::timing::Timing;
+use funk::Timing;
+use funk::internal::lock;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::EmptyNode;
 use openraft::{Config, SnapshotPolicy};
@@ -121,7 +122,7 @@ impl IdleRaft {
 
     /// Whom all nodes follow, if they agree.
     pub fn leader(&self) -> Option<u64> {
-        let rafts = self.rafts.lock().unwrap_or_else(PoisonError::into_inner);
+        let rafts = lock(&self.rafts);
         let mut leaders = rafts
             .values()
             .map(|raft| raft.metrics().borrow_watched().current_leader);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use funk::Timing;
 use funk::engine::{Input, Message};
 use funk::time::Time;
 use funk::timeout_scale::TimeoutScale;
-use funk::timing::Timing;
 
 use super::harness::{Harness, Options, ms, timing};
 

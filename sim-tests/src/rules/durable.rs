@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::runtime::Environment;
-use funk::store::files::Files;
-use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::transport::memory::MemoryNetwork;
+use funk::wal::files::Files;
+use funk::wal::sim_disk::{SimDisk, Unsynced};
 use funk::{Applied, Cluster, ReplicatedState, RestoreError, StartError, Storage, StorageError};
 
 /// Long enough for a node that is alone to found its cluster, and to lead it again.

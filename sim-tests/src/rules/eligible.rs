@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use funk::ShardId;
 use funk::engine::{Cordon, Input};
-use funk::ids::ShardId;
 use funk::time::Time;
 
 use super::harness::{Harness, Options, SHARDS, ms, name, timing};

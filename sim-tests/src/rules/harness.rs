@@ -4,22 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use funk::Balance;
 use funk::engine::replicated::Replicated;
 use funk::engine::{
     Engine, EngineConfig, Event, Input, Leadership, LeaseView, MemberChange, Message, Output,
     RaftMembers, Routes, Tags,
 };
-use funk::ids::{
-    BootId, ClusterId, ClusterName, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, StoreId,
-    Term,
-};
+use funk::ids::{BootId, ClusterId, ClusterName, LogIndex, RaftId, StoreId, Term};
 use funk::log_message::LogMessage;
 use funk::settings::Settings;
 use funk::time::Time;
-use funk::timing::Timing;
 use funk::transport::{Peer, PeerKind};
 use funk::versions::{NEWEST, VersionRange};
+use funk::{Balance, Epoch, Instance, NodeId, ShardId, Timing};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 

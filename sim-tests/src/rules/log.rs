@@ -5,8 +5,9 @@ use funk::engine::Input;
 use funk::engine::map_encoding::encode_assignment;
 use funk::engine::replicated::{Change, Replicated, VoidReason};
 use funk::engine::shard_map::{Assignment, MapMember};
-use funk::ids::{Epoch, LogIndex, ShardId, Term, WorkerId};
+use funk::ids::{LogIndex, Term, WorkerId};
 use funk::log_message::LogMessage;
+use funk::{Epoch, ShardId};
 
 use super::harness::{Harness, instance, ms, timing};
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use funk::engine::{Input, Order, OrderError, Progress};
-use funk::ids::{NodeId, ShardId};
-use funk::{Balance, NodeState};
+use funk::{Balance, NodeId, NodeState, ShardId};
 
 use super::harness::{Harness, Options, SHARDS, ms, name};
 

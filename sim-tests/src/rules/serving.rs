@@ -1,8 +1,9 @@
 //! Rules S1 to S6 and S8, and what goes on meanwhile.
 
+use funk::Epoch;
 use funk::engine::membership::MemberState;
 use funk::engine::{Event, Input, Leadership, NodeState};
-use funk::ids::{Epoch, LogIndex};
+use funk::ids::LogIndex;
 
 use super::harness::{Harness, ms, name, timing};
 

@@ -1,8 +1,8 @@
 //! Rule M8: capacities, weights, and changes in steps.
 
+use funk::ShardId;
 use funk::engine::Input;
 use funk::engine::placement::{Balance, Candidate};
-use funk::ids::ShardId;
 
 use super::harness::{Harness, Options, SHARDS, ms, timing};
 

@@ -7,7 +7,7 @@ use super::stage::{await_answers_for_all, choice, coarse, form, ms};
 use crate::invariants::i4_acked::newest_epoch;
 use crate::stack::plan::{Fault, Unsynced};
 use crate::stack::{Failure, Outcome, World};
-use funk::ids::ShardId;
+use funk::ShardId;
 
 /// Power fails everywhere, in the middle of the load, and comes back. What was acknowledged is there (I9); nobody serves
 /// anything by what the disk says (S5): every shard has a newer token.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 
 use super::Scenario;
 use super::stage::{

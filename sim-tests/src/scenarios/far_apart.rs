@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::timing::Timing;
+use funk::Timing;
 
 use super::Scenario;
 use super::stage::{Loss, await_answers_for_all, choice, coarse, leader, lose, ms};

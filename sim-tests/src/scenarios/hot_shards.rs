@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use funk::Request;
-use funk::ids::{LogIndex, ShardId};
+use funk::ids::LogIndex;
 use funk::key::shard_of;
+use funk::{Request, ShardId};
 
 use super::Scenario;
 use super::stage::{coarse, form, ms};

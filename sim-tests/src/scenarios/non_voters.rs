@@ -52,7 +52,7 @@ fn play(world: &mut World) -> Result<Outcome, Failure> {
         |world| world.owns(old) == 0 && world.term() > term,
     )?;
     let map = world.map();
-    for shard in (0..map.shards()).map(funk::ids::ShardId) {
+    for shard in (0..map.shards()).map(funk::ShardId) {
         let stays = before
             .owner(shard)
             .is_some_and(|owner| owner.node != world.names[old]);

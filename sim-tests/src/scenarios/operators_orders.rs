@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use funk::ids::{NodeId, ShardId};
-use funk::{Order, OrderError};
+use funk::{NodeId, Order, OrderError, ShardId};
 
 use super::Scenario;
 use super::stage::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use funk::ids::ShardId;
+use funk::ShardId;
 use funk_sim::Disk;
 
 use crate::stack::plan::{Cut, Fault, NodePlan, Target, Unsynced};

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, LogIndex, NodeId, ShardId, Term};
-use funk::store::sim_disk::SimDisk;
-use funk::{Cluster, Role};
+use funk::ids::{LogIndex, Term};
+use funk::wal::sim_disk::SimDisk;
+use funk::{Cluster, Epoch, NodeId, Role, ShardId};
 use funk_sim::Disk;
 use tokio::sync::oneshot;
 

@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use funk::ids::{BootId, LogIndex, NodeId, RaftId, StoreId};
-use funk::store::files::Files;
-use funk::store::sim_disk::{BLOCK_BYTES, SimDisk};
-use funk::store::volume;
-use funk::{Durability, Storage};
+use funk::ids::{BootId, LogIndex, RaftId, StoreId};
+use funk::wal::files::Files;
+use funk::wal::sim_disk::{BLOCK_BYTES, SimDisk};
+use funk::wal::volume;
+use funk::{Durability, NodeId, Storage};
 use funk_sim::{Disk, End, SimCluster};
 
 use super::faults::Hand;

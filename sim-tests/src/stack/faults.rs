@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::ids::{Instance, NodeId};
+use funk::internal::lock;
+use funk::{Instance, NodeId};
 use funk_sim::{Disk, End, SimCluster};
 
 use super::disk_faults::{
@@ -16,7 +17,7 @@ use super::plan::{Cut, Fault, Moment, Phase, Plan, Strike, Target, Unsynced};
 use super::record::Shared;
 use super::service::{Watched, write_all};
 use super::trace::Mark;
-use super::world::{Installed, lock};
+use super::world::Installed;
 
 /// The course of faults.
 pub(super) struct Faults {

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::NodeId;
-use funk::{Cluster, NodeState};
+use funk::{Cluster, NodeId, NodeState};
 use funk_sim::{NodeOptions, SimCluster};
 use futures_util::future::join_all;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk_sim::{Disk, SimCluster};
 
 use super::disk_faults::{come_back, kill};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use funk::Cluster;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_sim::Random;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::catching_up::Meanwhile;
 use super::plan::{NodePlan, Plan};
 use super::record::Shared;
-use super::world::{Failure, World, lock};
+use super::world::{Failure, World};
 use crate::invariants::Violation;
 
 /// How often each node's status is probed.

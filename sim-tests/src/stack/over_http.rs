@@ -4,8 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk::ids::{Epoch, NodeId, ShardId};
-use funk::{Answer, CallError, Cluster};
+use funk::{Answer, CallError, Cluster, Epoch, NodeId, ShardId};
 use funk_http::{Body, EPOCH, EXECUTED, OWNER, SHARD, Shard, ShardLayer, Sharded};
 use http::{HeaderName, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};

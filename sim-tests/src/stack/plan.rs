@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use funk::Timing;
 use funk::engine::flaps::FLAP_MOST;
-use funk::timing::Timing;
 use funk_sim::Disk;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::timing::Timing;
+use funk::Timing;
 use funk_sim::{Disk, Random};
 
 use super::carts::Carts;

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use funk::ids::{BootId, NodeId};
-use funk::store::sim_disk::SimDisk;
+use funk::ids::BootId;
+use funk::internal::lock;
 use funk::transport::PeerKind;
-use funk::{Builder, Cluster, Storage};
+use funk::wal::sim_disk::SimDisk;
+use funk::{Builder, Cluster, NodeId, Storage};
 use funk_sim::{Clock, Disk, SimNode};
 
 use super::service::Replica;
-use super::world::{Failure, World, lock};
+use super::world::{Failure, World};
 
 /// Port of an old machine.
 const PORT: u16 = 7_000;

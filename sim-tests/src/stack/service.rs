@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{
     AcquireError, Applied, Cluster, OwnedShard, ReplicatedState, RestoreError, Service,
@@ -115,7 +116,7 @@ impl Replica {
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, BTreeMap<Vec<u8>, Slot>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

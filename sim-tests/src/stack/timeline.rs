@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use funk::ShardId;
 use funk::engine::{NodeState, Role};
-use funk::ids::ShardId;
 
 use super::plan::{Fault, Phase, Plan};
 use super::trace::{Entry, Mark, Trace, phase_text};
@@ -477,7 +477,7 @@ fn phase_colour(phase: Phase) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use funk::ids::Epoch;
+    use funk::Epoch;
 
     #[test]
     fn steps_of_the_axis_are_round() {

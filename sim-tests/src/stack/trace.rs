@@ -6,7 +6,8 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use funk::engine::{Event, Message};
-use funk::ids::{Epoch, NodeId, PeerAddr, ShardId, Term};
+use funk::ids::{PeerAddr, Term};
+use funk::{Epoch, NodeId, ShardId};
 
 use super::plan::{Fault, Phase};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 
 use super::trace::{Entry, Mark, Trace};
 

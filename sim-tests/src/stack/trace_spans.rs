@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use funk::engine::{Event, NodeState, Role};
-use funk::ids::{Epoch, ShardId};
+use funk::{Epoch, ShardId};
 
 use super::plan::{Phase, Plan};
 use super::trace::{Entry, Mark, Trace};

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use funk::internal::lock;
 use funk::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
 use funk::runtime::Environment;
 use funk::{
@@ -19,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::record::Shared;
 use super::service::{below, chance};
-use super::world::lock;
 use crate::invariants::{Verdict, Violation};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(25);

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::internal::lock;
 use funk::runtime::Environment;
-use funk::{Answer, CallError, Client, Cluster, NodeState, Request};
+use funk::{Answer, CallError, Client, Cluster, NodeId, NodeState, Request};
 use funk_history::linearizability::Timed;
 use funk_history::models::{CounterOperation, RegisterOperation};
 use funk_http::Sharded;
@@ -62,7 +62,7 @@ pub struct History {
 
 impl History {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Call>> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.calls)
     }
 
     /// How many calls have been made, and how many of those were answered.

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::call::DEFAULT_DEADLINE;
-use funk::internal::Form;
+use funk::defaults::DEFAULT_DEADLINE;
+use funk::internal::{Backoff, Form};
 use funk::runtime::Environment;
 use funk::transport::BoxFuture;
 use funk::typed::Message;
@@ -27,8 +27,7 @@ use crate::wire::causes::{Cause, DerivedCall};
 use crate::wire::message::{decode_reply, encode_message};
 use crate::wire::{Call, FOLLOW_MESSAGE, Follow, Identity, SERVICE, decode_response, encode};
 
-const MIN_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
 tokio::task_local! {
     /// The running step, or the running request without a key.
@@ -157,7 +156,7 @@ impl EntityClient {
             }
             environment.sleep(delay).await;
             time_left = remaining();
-            backoff = (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
 use funk::Request;
+use funk::internal::Backoff;
 use funk::transport::BoxFuture;
 use serde::de::DeserializeOwned;
 
@@ -29,8 +30,7 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a query passes over entities that have expired, before it returns an empty page.
 const MAX_SKIP_TIME: Duration = Duration::from_secs(1);
-const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 /// The result of a [`Query`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -363,7 +363,7 @@ impl<T> Query<T> {
             None => None,
         };
         let environment = self.client.environment();
-        let (begun, mut backoff) = (environment.now(), MIN_BACKOFF);
+        let (begun, mut backoff) = (environment.now(), BACKOFF.first);
         let rows = loop {
             match find.is_reverse {
                 true => narrow(&mut find.range, None, last.take()),
@@ -388,7 +388,7 @@ impl<T> Query<T> {
                         return Err(Error::new(ErrorKind::Unavailable, reason));
                     }
                     environment.sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                    backoff = BACKOFF.after(backoff);
                 }
             }
         };

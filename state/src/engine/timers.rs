@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use funk::internal::Backoff;
+
 use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Subject, Timer};
@@ -100,7 +102,7 @@ fn jitter(max: Duration, random: u64) -> Duration {
 
 /// Handlers that have blocked each other until a timeout must miss each other next time, so the jitter grows with their duration.
 pub(super) fn backoff(failures: u32, duration: Duration, random: u64) -> Duration {
-    let base = (MIN_BACKOFF * 2_u32.pow(failures.min(16))).min(MAX_BACKOFF);
+    let base = Backoff::new(MIN_BACKOFF, MAX_BACKOFF).doubled(failures);
     base + jitter((base / 4).max(duration / 8), random)
 }
 

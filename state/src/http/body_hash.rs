@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk_http::internal::identity::boxed;
 use funk_http::{Body, BoxError, WHOLE_BYTES};
 use http_body::{Body as _, Frame, SizeHint};
 use xxhash_rust::xxh3::Xxh3Default;
-
-use crate::lock;
 
 /// What is known of a body. Part of the stored format.
 #[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

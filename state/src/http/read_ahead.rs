@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk_http::internal::identity::{boxed, is_grpc};
 use funk_http::{Body, BoxError};
@@ -15,7 +16,6 @@ use http::request::Parts;
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::lock;
 use crate::types::limits::{
     MAX_READ_AHEAD_BYTES, MAX_READ_AHEAD_NODE_BYTES, READ_AHEAD_IDLE_TIMEOUT,
 };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::internal::{Backoff, lock};
 use funk::time::Time;
 use funk::{Request, ShardId};
 use serde::de::DeserializeOwned;
@@ -15,7 +16,6 @@ use super::node::Node;
 use super::records::Records;
 use super::records::locking::Held;
 use crate::format::index::{CATALOG_KEY, IndexId, SHARD};
-use crate::lock;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_DECLARED_INDEXES;
 use crate::wire::index::IndexCall;
@@ -173,7 +173,7 @@ impl Declarations {
                 }
                 Err(error) if error.is_retryable() || error.may_be_executed() => {
                     self.want_index(id, version);
-                    backoff = (backoff * 2).min(MAX_RETRY_INTERVAL);
+                    backoff = Backoff::new(MIN_BACKOFF, MAX_RETRY_INTERVAL).after(backoff);
                 }
                 Err(error) => {
                     tracing::error!(node = %node.name(), %error, "{id} cannot be declared");

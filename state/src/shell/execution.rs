@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::lock;
 use funk_history::trace::{Stage, Trace};
 use futures_util::FutureExt;
 
@@ -25,7 +26,6 @@ use super::transaction::{Commit, Receipt, Transaction};
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Due};
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::internal::lock;
 use funk::runtime::Environment;
 
 use super::control::{Control, Inspection, Position, Row, SHARD, Snapshot, Swap};
 use super::feed::{Bounds, FeedStore, Stored};
 use super::table::{Table, View, batch_rows, swap_rows};
 use super::{Batch, DueScan, Fence, Pending, Scan, Scanned, Store, StoreError, other_cluster};
-use crate::lock;
 
 /// How long a request to a store that cannot be reached takes to fail.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,11 +6,11 @@ use std::collections::hash_map::Entry;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::record::CallId;
-use crate::lock;
 
 #[allow(clippy::disallowed_types, reason = "it is never iterated")]
 type Map<K, V> = std::collections::HashMap<K, V>;

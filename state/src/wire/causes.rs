@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -15,7 +16,6 @@ use crate::engine::Due;
 use crate::engine::inbox::Duty;
 use crate::format::causes::{Work, WorkItem};
 use crate::format::record::{Fingerprint, RecordKey};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_DERIVED_CALLS;

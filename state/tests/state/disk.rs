@@ -1,8 +1,8 @@
 //! The log store on disk, in whole clusters (`docs/internals/disk.md`).
 
-use funk::store::files::Files;
-use funk::store::sim_disk::Unsynced;
-use funk::store::volume::{FILE, PARTIAL_MARK};
+use funk::wal::files::Files;
+use funk::wal::sim_disk::Unsynced;
+use funk::wal::volume::{FILE, PARTIAL_MARK};
 use funk::{StartError, Storage, StorageError};
 use funk_state::ErrorKind;
 

@@ -1,6 +1,6 @@
 //! Small disks, restores and compactions in whole clusters: rules D16 to D18.
 
-use funk::store::files::Files;
+use funk::wal::files::Files;
 use funk_state::ErrorKind;
 use funk_state::backup::{BackupError, IfNotEmpty};
 

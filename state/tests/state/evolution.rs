@@ -345,7 +345,9 @@ fn second_release() -> Kind<second::Account> {
 fn j6_each_of_two_releases_that_raise_a_version_can_be_rolled_back() {
     /// Finishes what the last release has begun, and begins the same. Returns the stored version.
     async fn take_turn(world: &World, turn: u64) -> u32 {
-        let bank = async |key, order| world.client.ask(key, order).await.unwrap().unwrap();
+        let bank = async |key: &'static str, order: Bank| {
+            world.client.ask(key, order).await.unwrap().unwrap()
+        };
         if let Some(last) = turn.checked_sub(1).map(|last| last.to_string()) {
             until(async || bank("total", Bank::Read).await == turn).await;
             bank("ann", Bank::Signal(last.clone())).await;

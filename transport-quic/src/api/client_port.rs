@@ -3,9 +3,10 @@
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use funk::internal::lock;
 use funk::transport::TransportError;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 
@@ -71,7 +72,7 @@ impl ClientPort {
 
     /// What all connections from this port belong to. Started by the first client.
     pub(crate) fn endpoint(&self) -> Result<(quinn::Endpoint, Writes), TransportError> {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0.state);
         if let State::Running(endpoint, writes) = &*state {
             return Ok((endpoint.clone(), writes.clone()));
         }

@@ -1,10 +1,11 @@
 //! [`QuicTransport`]: a bound socket at first, and a running endpoint once the node has started.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use funk::ids::PeerAddr;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::transport::{
     BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
@@ -141,9 +142,7 @@ impl QuicTransport {
     }
 
     fn credentials(&self) -> MutexGuard<'_, Credentials> {
-        self.credentials
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.credentials)
     }
 
     #[cfg(test)]
@@ -163,10 +162,7 @@ impl QuicTransport {
     }
 
     fn take_socket(&self) -> Option<Socket> {
-        self.socket
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        lock(&self.socket).take()
     }
 }
 
@@ -299,8 +295,9 @@ impl Drop for QuicTransport {
 mod tests {
     use std::time::Duration;
 
-    use funk::ids::{BootId, ClusterName, Instance, NodeId};
+    use funk::ids::{BootId, ClusterName};
     use funk::versions::VersionRange;
+    use funk::{Instance, NodeId};
     use quinn::udp::UdpSocketState;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::runtime::Environment;
 use funk::transport::TransportError;
 use rcgen::{

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::transport::PeerKind;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::transport::PeerKind;
 
 /// The node or client that a certificate was issued to.

@@ -78,7 +78,7 @@ fn plain(text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use funk::ids::NodeId;
+    use funk::NodeId;
     use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ED25519};
 
     use super::*;

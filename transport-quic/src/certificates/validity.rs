@@ -138,7 +138,7 @@ fn shown(time: ASN1Time) -> String {
 
 #[cfg(test)]
 mod tests {
-    use funk::ids::NodeId;
+    use funk::NodeId;
 
     use super::*;
     use crate::{Authority, PeerName, Validity};

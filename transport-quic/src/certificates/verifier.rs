@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::transport::PeerKind;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;

@@ -19,8 +19,9 @@
 //!
 //! The address that peers listen on is not in it: there is one socket, and packets come from that address.
 
-use funk::ids::{BootId, ClusterId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterId, ClusterName};
 use funk::versions::VersionRange;
+use funk::{Instance, NodeId};
 
 /// Longest hello, without its length: two names, two numbers and room for later fields.
 pub(crate) const MAX_HELLO_BYTES: usize = 512;

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use funk::ids::{BootId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterName};
 use funk::transport::ForeignCluster;
 use funk::versions::NoCommonVersion;
+use funk::{Instance, NodeId};
 use quinn::{ConnectionError, VarInt};
 
 use crate::connection::hello::HelloError;

@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use funk::ids::{BootId, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, PeerAddr};
 use funk::transport::Peer;
+use funk::{Instance, NodeId};
 
 /// Spares kept for one peer; a further one displaces the oldest.
 const MAX_SPARES: usize = 4;

@@ -1,10 +1,10 @@
 //! Counters of dropped packets and refused connections, and a rate limit for logging refusals.
 
 use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::transport::TransportCounters;
 
 /// Refusals logged in one [`LOG_WINDOW`]; the others are only counted.
@@ -56,7 +56,7 @@ impl Counters {
 
     /// Whether a refusal at `now` (monotonic) may be logged, and how many were not since the last one.
     pub(crate) fn may_log(&self, now: Duration) -> Option<u64> {
-        let mut window = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = lock(&self.log);
         if now.saturating_sub(window.began) >= LOG_WINDOW {
             window.began = now;
             window.logged = 0;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{NodeId, PeerAddr};
+use funk::NodeId;
+use funk::ids::PeerAddr;
 use funk::transport::TransportError;
 use tokio::sync::watch;
 
@@ -29,7 +30,7 @@ impl Backoff {
     /// Doubles with each failure up to the cap, with jitter between half and all of that.
     fn pause(&self, failures: u32, chance: u64) -> Duration {
         let doublings = failures.saturating_sub(1).min(20);
-        let full = self.min.saturating_mul(1 << doublings).min(self.max);
+        let full = funk::internal::Backoff::new(self.min, self.max).doubled(doublings);
         let share = (chance >> 11) as f64 / (1_u64 << 53) as f64;
         full / 2 + (full / 2).mul_f64(share)
     }

@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use funk::ids::Instance;
+use funk::Instance;
+use funk::internal::lock;
 use funk::transport::PeerKind;
 use quinn::Connection;
 
@@ -41,7 +42,7 @@ impl DuplicateNames {
 
     /// An older process without peers has stopped in favour of this one.
     pub(super) fn replaces(&self, addr: SocketAddr) {
-        let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replaced = lock(&self.replaced);
         if !replaced.contains(&addr) {
             replaced.truncate(MAX_REPLACED - 1);
             replaced.push_front(addr);
@@ -49,7 +50,7 @@ impl DuplicateNames {
     }
 
     fn has_replaced(&self, addr: SocketAddr) -> bool {
-        let replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
+        let replaced = lock(&self.replaced);
         replaced.contains(&addr)
     }
 }

@@ -17,11 +17,13 @@ pub(crate) mod reset;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, Instance, PeerAddr};
+use funk::Instance;
+use funk::ids::{BootId, PeerAddr};
+use funk::internal::lock;
 use funk::limits::MAX_DATAGRAM_BYTES;
 use funk::transport::{ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, TransportError};
 use quinn::{Connection, ConnectionError, VarInt};
@@ -340,7 +342,7 @@ impl Endpoint {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn is_closed(&self) -> bool {

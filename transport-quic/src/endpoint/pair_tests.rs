@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::runtime::Environment;
 use funk::transport::{Incoming, LocalNode, PeerKind, Stream, Transport};
+use funk::{Instance, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;

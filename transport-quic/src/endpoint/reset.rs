@@ -137,8 +137,9 @@ pub(crate) fn endpoint_config(
 
 #[cfg(test)]
 mod tests {
-    use funk::ids::{BootId, ClusterName, Instance, NodeId};
+    use funk::ids::{BootId, ClusterName};
     use funk::transport::PeerKind;
+    use funk::{Instance, NodeId};
 
     use super::*;
     use crate::Authority;

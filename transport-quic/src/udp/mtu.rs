@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use tracing::warn;
 
@@ -84,7 +85,7 @@ impl SmallMtus {
     /// The state, without what has expired.
     fn state(&self) -> MutexGuard<'_, State> {
         let now = self.environment.monotonic();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         state.rejected_at.retain(|_, at| now < *at + REPORT_FOR);
         let any = !state.rejected_at.is_empty();
         self.any.store(any, Ordering::Relaxed);

@@ -1,7 +1,9 @@
 //! The address at which peers reach a node. One that listens on all addresses of its machine finds out which, and follows it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use funk::internal::lock;
 
 /// Documentation addresses (RFC 5737, RFC 3849): unassigned, but routed like any distant address.
 const FAR: [IpAddr; 2] = [
@@ -47,7 +49,7 @@ impl OwnAddress {
     }
 
     pub(crate) fn get(&self) -> SocketAddr {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.current)
     }
 
     /// Whether it may change.
@@ -66,7 +68,7 @@ impl OwnAddress {
         let Some(ip) = sources.filter(|ip| *ip != current.ip()) else {
             return false;
         };
-        let mut stored = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = lock(&self.current);
         *stored = SocketAddr::new(ip, current.port());
         true
     }

@@ -10,9 +10,10 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use funk::internal::lock;
 use quinn::ConnectionIdGenerator;
 use quinn_proto::{ConnectionId, HashedConnectionIdGenerator, InvalidCid};
 use tokio::sync::mpsc;
@@ -111,7 +112,7 @@ impl UnknownSenders {
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.wanted)
     }
 }
 

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::{NodeId, PeerAddr};
+use funk::NodeId;
+use funk::ids::PeerAddr;
 use funk::runtime::Environment;
 use funk::transport::{Incoming, Peer, TransportError};
 use tokio::sync::oneshot;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, PeerAddr};
+use funk::internal::lock;
 use funk::limits::MAX_DATAGRAM_BYTES;
 use funk::runtime::Environment;
 use funk::time::Time;
@@ -17,6 +18,7 @@ use funk::transport::{
     BoxFuture, ClusterGate, Incoming, LocalNode, Peer, PeerKind, Stream, Transport,
     TransportCounters, TransportError,
 };
+use funk::{Instance, NodeId};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use turmoil::net::{TcpListener, UdpSocket};
@@ -136,7 +138,7 @@ impl SimTransport {
 
 impl Inner {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn environment(&self) -> Result<Environment, TransportError> {

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use funk::ids::{Epoch, Instance, ShardId};
+use funk::internal::lock;
 use funk::time::Time;
+use funk::{Epoch, Instance, ShardId};
 
 use super::now;
 
@@ -188,14 +189,11 @@ impl Ledger {
 
     /// The first few violations in words.
     pub(crate) fn findings(&self) -> Vec<String> {
-        self.findings
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.findings).clone()
     }
 
     fn find(&self, finding: String) {
-        let mut findings = self.findings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut findings = lock(&self.findings);
         if findings.len() < MAX_FINDINGS {
             findings.push(finding);
         }
@@ -247,7 +245,8 @@ impl<L: Lease> Drop for Held<L> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use funk::ids::{BootId, NodeId};
+    use funk::NodeId;
+    use funk::ids::BootId;
     use std::sync::atomic::AtomicBool;
 
     #[derive(Clone, Default)]

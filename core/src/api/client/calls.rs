@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use super::Shared;
@@ -22,10 +22,12 @@ use crate::node::rpc::observe::KnownMap;
 use crate::telemetry::spans::CallStats;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::transport::TransportError;
+use crate::types::backoff::Backoff;
 use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::ids::{ClusterId, Epoch, PeerAddr};
 use crate::types::key::shard_of;
 use crate::types::limits::MAX_FRAME_BYTES;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::wire::{
     self, Encoded, FrameError, NotSent, Permit, PooledStream, RpcError, StreamKind, encode,
@@ -40,9 +42,8 @@ const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
 const SERVER_SHARE: f64 = 0.9;
 /// The longest round trip decays by one part in this many with each sample, so that one slow response is forgotten.
 const ROUND_TRIP_DECAY: u32 = 8;
-/// Backoff after all nodes have failed; doubles up to the maximum.
-const MIN_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// The backoff after all nodes have failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
 
 /// The outcome of one attempt.
 enum Attempt {
@@ -173,7 +174,7 @@ impl Shared {
         let count = self.servers().count() as u32;
         let mut slice =
             (timeout / (2 * count)).clamp(ATTEMPT_TIMEOUT_BOUNDS.0, ATTEMPT_TIMEOUT_BOUNDS.1);
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = BACKOFF.first;
         let mut waited_for = Cow::Borrowed("");
         let mut was_rejected = false;
         // By address: why the node was not reached, and the longest timeout that it was given.
@@ -214,7 +215,7 @@ impl Shared {
                     self.servers().responded(addr, self.environment.now());
                     delivery.maybe_executed = Some(maybe_executed);
                     // The same node can report the outcome as well as any other.
-                    self.environment.sleep(MIN_BACKOFF).await;
+                    self.environment.sleep(BACKOFF.first).await;
                     continue;
                 }
                 Attempt::NotExecuted(reason) => {
@@ -253,7 +254,7 @@ impl Shared {
                     ticket = self.caller.begin();
                     delivery.id = ticket.id();
                     replace_reason(&mut waited_for, error.to_string().into());
-                    self.environment.sleep(MAX_BACKOFF).await;
+                    self.environment.sleep(BACKOFF.max).await;
                     continue;
                 }
                 Attempt::Elsewhere(another) => {
@@ -353,7 +354,7 @@ impl Shared {
         let time_left = delivery.until.since(self.environment.now());
         let delay = self.environment.jittered(*backoff);
         self.environment.sleep(delay.min(time_left)).await;
-        *backoff = (*backoff * 2).min(MAX_BACKOFF);
+        *backoff = BACKOFF.after(*backoff);
     }
 
     /// Makes one attempt through one node.
@@ -539,7 +540,7 @@ impl Shared {
     }
 
     pub(super) fn servers(&self) -> MutexGuard<'_, Servers> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.servers)
     }
 }
 

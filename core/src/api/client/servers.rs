@@ -11,13 +11,13 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
+use crate::types::backoff::Backoff;
 use crate::types::ids::NodeId;
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 
 /// How long other nodes are preferred to one that failed; doubles up to the maximum.
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// How long a node counts as alive after a response.
 const RESPONSE_TTL: Duration = Duration::from_secs(2);
 /// Interval at which the node list is refreshed while nothing fails.
@@ -237,8 +237,7 @@ impl Servers {
         // The next node that responds may know of new nodes.
         self.refresh_at = now;
         if let Some(server) = self.find(addr) {
-            let backoff = MIN_BACKOFF.saturating_mul(1 << server.failures.min(10));
-            server.backoff_until = now + backoff.min(MAX_BACKOFF);
+            server.backoff_until = now + BACKOFF.doubled(server.failures);
             server.failures = server.failures.saturating_add(1);
         }
         // No node is left that could name the others, so those that were once known are the only way back.
@@ -353,7 +352,7 @@ mod tests {
         servers.failed(first, at(500));
         servers.failed(first, at(501));
         assert!(
-            servers.list[0].backoff_until > at(501) + MIN_BACKOFF * 3,
+            servers.list[0].backoff_until > at(501) + BACKOFF.first * 3,
             "grows"
         );
         servers.responded(first, at(502));

@@ -9,14 +9,13 @@ use tokio::sync::oneshot;
 
 use super::mount::{Paths, if_exists};
 use super::{FencedError, check_token, io_error};
+use crate::types::backoff::Backoff;
 use crate::types::ids::Epoch;
 
 /// Digits of a token in its file: always as many, so that one write replaces them all.
 const DIGITS: usize = 20;
-/// How soon a locked file is tried again. Its holder usually needs no longer than the disk.
-const FIRST_BACKOFF: Duration = Duration::from_millis(1);
-/// The backoff doubles up to this, because a suspended holder may keep the lock for a long time.
-const MAX_BACKOFF: Duration = Duration::from_millis(50);
+/// The waits for a lock. They grow, because a suspended holder may keep it for a long time.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
 
 /// Locked until it is dropped, unless the file system takes the lock away.
 pub(super) struct TokenFile {
@@ -32,7 +31,7 @@ impl TokenFile {
     pub(super) fn lock(paths: &Paths, caller: &oneshot::Sender<()>) -> Result<Self, FencedError> {
         let path = paths.hidden("token");
         let (file, is_new) = open(paths, &path).map_err(io_error(&path))?;
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = BACKOFF.first;
         loop {
             let tried = paths.mount.try_lock(&file);
             // Checked after the lock was taken: if the caller gives up later, whatever it does next has to wait for this work.
@@ -44,7 +43,7 @@ impl TokenFile {
                 Err(TryLockError::WouldBlock) => std::thread::sleep(backoff),
                 Err(TryLockError::Error(error)) => return Err(io_error(&path)(error)),
             }
-            backoff = MAX_BACKOFF.min(2 * backoff);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

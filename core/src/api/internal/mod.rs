@@ -12,7 +12,6 @@
 //! | `ShardMap::{worker, assignment, apply_assignment, next}`, `Client::go_through_any_node` | tests |
 //!
 //! Simulators and fuzzers also use `transport::pipes`, `recover::force_new_cluster_on` and the hidden modules at the crate's root.
-//! Those keep their paths, because code for the first release names some of them.
 
 mod builder;
 mod cluster;
@@ -29,7 +28,9 @@ pub use crate::node::extension;
 pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
+pub use crate::types::backoff::Backoff;
 use crate::types::call::CallError;
+pub use crate::types::sync::lock;
 pub use simulation::Simulated;
 
 /// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of

@@ -1,7 +1,7 @@
 //! Planned moves of a [`Keeper`]'s state. The final export holds only the chunks that differ from the bulk.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -15,6 +15,7 @@ use crate::transport::BoxFuture;
 use crate::types::chunks;
 use crate::types::ids::ShardId;
 use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
+use crate::types::sync::lock;
 
 /// What a node has of a shard's state when it gains the shard: see [`Keeper::open_with`].
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub(super) struct Codec<S> {
 
 impl<S> Codec<S> {
     fn spare(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.spare)
     }
 
     fn take_buffer(&self) -> Vec<u8> {
@@ -104,7 +105,7 @@ impl<K: Keeper> Typed<K> {
     }
 
     pub(super) fn prepared(&self) -> MutexGuard<'_, BTreeMap<ShardId, Prepared<K::State>>> {
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.prepared)
     }
 
     pub(super) async fn prepare_shard(&self, incoming: IncomingShard) -> Result<(), AcquireError> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::types::backoff;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 
@@ -10,8 +11,7 @@ use crate::types::timing::Timing;
 pub(super) struct Backoff {
     next: Time,
     delay: Duration,
-    first: Duration,
-    last: Duration,
+    waits: backoff::Backoff,
 }
 
 impl Backoff {
@@ -19,8 +19,7 @@ impl Backoff {
         Self {
             next: now,
             delay: timing.ping,
-            first: timing.ping,
-            last: timing.gossip_probe.max(timing.ping),
+            waits: backoff::Backoff::new(timing.ping, timing.gossip_probe.max(timing.ping)),
         }
     }
 
@@ -30,14 +29,14 @@ impl Backoff {
             return false;
         }
         self.next = now + self.delay;
-        self.delay = (self.delay * 2).min(self.last);
+        self.delay = self.waits.after(self.delay);
         true
     }
 
     /// Restarts the backoff, so that it fires immediately.
     pub(super) fn reset(&mut self, now: Time) {
         self.next = now;
-        self.delay = self.first;
+        self.delay = self.waits.first;
     }
 
     pub(super) fn next(&self) -> Time {

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::testing::mutants::{Mutant, checks_invariants, mutated};
+use crate::types::backoff::Backoff;
 use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::shard_map::ShardMap;
 use crate::types::time::Time;
 
-/// Initial backoff after an `acquire` hook has failed. It doubles with each failure.
-const ACQUIRE_BACKOFF: Duration = Duration::from_millis(100);
-/// Longest backoff between two attempts of an `acquire` hook.
-const ACQUIRE_BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// The backoff after an `acquire` hook has failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// Failures of `acquire` after which the leader is asked to place the shard elsewhere.
 pub(crate) const ACQUIRE_RETRIES: u32 = 3;
 
@@ -145,8 +144,8 @@ impl Serving {
         for &(shard, epoch) in failed {
             if let Some(slot) = self.acquiring(shard, epoch) {
                 slot.failures += 1;
-                let wait = ACQUIRE_BACKOFF * 2u32.saturating_pow(slot.failures.min(16) - 1);
-                slot.stage = Stage::RetryAt(now + wait.min(ACQUIRE_BACKOFF_MAX));
+                let wait = BACKOFF.doubled(slot.failures - 1);
+                slot.stage = Stage::RetryAt(now + wait);
                 self.failing.insert(shard);
             }
         }

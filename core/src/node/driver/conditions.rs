@@ -6,6 +6,7 @@ use super::Driver;
 use super::ready::SERVICES;
 use crate::engine::Input;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::backoff::Backoff;
 use crate::types::conditions::Effect;
 use crate::types::settings::Settings;
 use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, LAG_TAG, Tags};
@@ -16,8 +17,7 @@ pub(super) const ACQUIRE: &str = "acquire";
 /// A write of the log that takes this long hangs. Busy disks take a second or two.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node whose `acquire` hook failed stays without shards. It doubles with each failed trial.
-const MIN_TRIAL_BACKOFF: Duration = Duration::from_secs(5);
-const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(300);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// How often a leader updates its report of the members that lag. Every node pulls each update.
 const LAG_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -149,10 +149,8 @@ impl Driver {
             node.set_condition(ACQUIRE, Effect::NotReady, Some(reason));
             return;
         } else if checks.is_acquire_failing {
-            let backoff = MIN_TRIAL_BACKOFF * 2_u32.saturating_pow(checks.trials);
-            if has_shards
-                || now < *checks.empty_since.get_or_insert(now) + backoff.min(MAX_TRIAL_BACKOFF)
-            {
+            let backoff = BACKOFF.doubled(checks.trials);
+            if has_shards || now < *checks.empty_since.get_or_insert(now) + backoff {
                 return;
             }
             checks.trials += 1;

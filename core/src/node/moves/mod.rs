@@ -14,7 +14,7 @@ mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -30,6 +30,7 @@ use crate::types::ids::{Epoch, Instance, ShardId};
 use crate::types::limits::{MAX_EXPORT_BYTES, MAX_MARK_BYTES, MAX_TRANSFER_BYTES};
 use crate::types::moves::{ExportRequest, Exported, GainedShard, OwnedShard, Transferred};
 use crate::types::settings::Settings;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
 use crate::wire::decode;
@@ -95,13 +96,11 @@ impl Moves {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ledger)
     }
 
     fn departures(&self) -> MutexGuard<'_, BTreeMap<ShardId, (Epoch, Time)>> {
-        self.departures
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.departures)
     }
 
     /// When the latest preparation of a planned move of this shard ends, or has ended.

@@ -4,11 +4,12 @@
 //! earlier calls in its slot have ended. So an owner needs to remember only one call per slot, whatever the call rate and
 //! duration. The idea comes from NFS 4.1 sessions (RFC 8881).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::Environment;
+use crate::types::sync::lock;
 
 /// The random id of a caller: one incarnation of a node, or one client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -56,7 +57,7 @@ impl CallIds {
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.slots)
     }
 
     /// Allocates a slot for a call. The call ends when the slot is dropped.

@@ -4,13 +4,14 @@
 //! ours, less the rate error of both. This gives a lower bound on the remote clock for every later local time.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::transport::{Peer, Stream};
 use crate::types::ids::{BootId, Instance, NodeId};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timing::MAX_CLOCK_ERROR;
 use crate::wire::{self, FrameError, Lost, RpcError, StreamKind, decode};
@@ -66,7 +67,7 @@ impl Clocks {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, Estimate>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     /// The reading that this node reports at `now`.

@@ -5,7 +5,7 @@
 //! duplicate.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -15,6 +15,7 @@ use super::messages::{CallResponse, CallTicket};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::Epoch;
 use crate::types::limits::{MAX_REMEMBERED_ANSWER_BYTES, MAX_REMEMBERED_CALLS};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 
 /// How often expired records are dropped.
@@ -87,7 +88,7 @@ pub(super) struct Duplicate {
 
 impl DedupTable {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Registers an attempt. The shard must be served under the ticket's epoch.

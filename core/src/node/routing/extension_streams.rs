@@ -6,7 +6,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use super::relay::{self, Purpose};
 use crate::node::Node;
 use crate::transport::{BoxFuture, Stream};
 use crate::types::ids::{NodeId, PeerAddr};
+use crate::types::sync::lock;
 use crate::wire::{self, StreamKind};
 
 /// Maximum number of bytes kept for a replay. An HTTP server writes far fewer before it first reads from its client.
@@ -104,7 +105,7 @@ struct SendState {
 
 impl Sending {
     fn state(&self) -> MutexGuard<'_, SendState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Replays what was written, and continues on `stream`. Returns its receiving half.

@@ -1,12 +1,13 @@
 //! Long polling of a node's event log by clients.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::broadcast;
 
 use crate::node::Node;
+use crate::types::sync::lock;
 use crate::wire::{decode, encode};
 
 /// How long the node waits for an event before it responds with none.
@@ -16,7 +17,7 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn serve(node: &Arc<Node>, request: &[u8]) -> Option<Bytes> {
     let after: u64 = decode(request)?;
     let next = {
-        let events = node.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = lock(&node.events);
         events.as_ref().map(broadcast::Sender::subscribe)
     };
     let mut events = node.event_log.after(after);

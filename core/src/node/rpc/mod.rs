@@ -2,18 +2,18 @@
 //!
 //! This file dispatches incoming streams. Each kind of RPC has a file with both its sides, and calls are in [`routing`].
 
-pub mod cordon;
+pub(crate) mod cordon;
 pub(crate) mod distances;
 mod events;
 pub(crate) mod history;
 pub(crate) mod load;
 pub(crate) mod observe;
-pub mod orders;
+pub(crate) mod orders;
 pub(crate) mod proposals;
 pub(crate) mod send;
 pub(crate) mod status;
 mod tags;
-pub mod weights;
+pub(crate) mod weights;
 
 use std::future::ready;
 use std::sync::Arc;

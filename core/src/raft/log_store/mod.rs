@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use super::types::{LogEntry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::engine::log::entry::LogMessage;
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{ClusterId, LogIndex, StoreId, Term};
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::versions::FIRST;
 use crate::types::versions::VersionRange;
@@ -133,7 +134,7 @@ impl Stores {
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.contents)
     }
 
     /// Creates a durable store from a replayed log.
@@ -505,10 +506,6 @@ impl Stores {
         let contents = self.contents();
         (contents.bytes, contents.appended - contents.covered)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn size(entry: &LogEntry) -> usize {

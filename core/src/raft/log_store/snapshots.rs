@@ -2,11 +2,12 @@
 
 use std::io;
 
-use super::{Contents, Durable, Stores, lock};
+use super::{Contents, Durable, Stores};
 use crate::raft::format;
 use crate::raft::snapshot::{SnapshotData, Unsaved};
 use crate::raft::types::{SnapshotMeta, snapshot_number};
 use crate::runtime::Environment;
+use crate::types::sync::lock;
 use crate::wal::snapshot_file;
 
 /// A snapshot and its metadata.

@@ -3,8 +3,8 @@
 //! Frequent events use cached handles, which cost one atomic addition. Gauges are sampled once a second.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metrics::{
@@ -21,6 +21,7 @@ use crate::types::call::{Answer, CallError};
 use crate::types::events::{MemberState, NodeState, Role};
 use crate::types::ids::{Instance, NodeId};
 use crate::types::shard_map::ShardMap;
+use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::work::Worked;
 
@@ -192,10 +193,7 @@ impl Metrics {
         for role in ROLES {
             set_one("funk_role", "role", role.to_string(), role == status.role);
         }
-        let mut names = self
-            .conditions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.conditions);
         names.extend(status.conditions.iter().map(|found| found.name.clone()));
         for name in names.iter() {
             let holds = status.conditions.iter().any(|found| found.name == *name);

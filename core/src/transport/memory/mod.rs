@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use super::{
 use crate::runtime::Environment;
 use crate::types::ids::{BootId, Instance, NodeId, PeerAddr};
 use crate::types::limits::MAX_DATAGRAM_BYTES;
+use crate::types::sync::lock;
 
 /// Datagrams and streams that wait for a node; further datagrams are dropped and counted, further streams wait.
 const INCOMING_QUEUE: usize = 1_024;
@@ -225,7 +226,7 @@ impl MemoryNetwork {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

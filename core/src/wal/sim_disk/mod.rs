@@ -13,7 +13,7 @@ mod file;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
@@ -21,6 +21,8 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::files::{File, Files, Lock, Space};
 use file::SimFile;
+
+use crate::types::sync::lock;
 
 /// The unit that is lost or kept atomically.
 pub const BLOCK_BYTES: usize = 512;
@@ -118,7 +120,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The number of mutating operations so far: writes, syncs, creations, renames and removals.

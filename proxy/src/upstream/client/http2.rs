@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk_http::internal::proxy::Interim;
 use funk_http::{Body, BoxError};
 use futures_util::FutureExt;
@@ -110,10 +111,7 @@ impl Streams {
     }
 
     fn share_permit(&self, permits: &Arc<Semaphore>) -> Option<Arc<OwnedSemaphorePermit>> {
-        let mut shared = self
-            .stall_permit
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut shared = lock(&self.stall_permit);
         let acquire = || permits.clone().try_acquire_owned().ok().map(Arc::new);
         let permit = shared.upgrade().or_else(acquire)?;
         *shared = Arc::downgrade(&permit);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{Client, Cluster};
 use funk_http::{EXECUTED, Sharded};
@@ -21,7 +22,6 @@ use super::{Workload, now};
 use crate::invariants::entities::{Action, Attempt, Outcome, Request, RequestId, Route};
 use crate::stack::record::Shared;
 use crate::stack::workload::{History, pause};
-use crate::stack::world::lock;
 
 /// Bounds the requests with an idempotency key, and those with a large reply, so that their receipts fit the small log.
 const MAX_RECEIPTS: usize = 300;

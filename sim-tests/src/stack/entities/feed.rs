@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::{Cluster, ShardId};
 use funk_state::feed::{Change, Event, FeedError, Gap, Handler, Page, Position, Start, Value};
@@ -18,7 +19,7 @@ use funk_state::{EntitiesBuilder, EntityClient};
 
 use crate::invariants::Violation;
 use crate::stack::record::Shared;
-use crate::stack::world::{Failure, World, lock};
+use crate::stack::world::{Failure, World};
 
 const READ_INTERVAL: Duration = Duration::from_millis(700);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(90);

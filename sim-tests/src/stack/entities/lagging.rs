@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::Cluster;
+use funk::internal::lock;
 use funk_sim::{Disk, Random};
 use funk_state::EntityClient;
 use futures_util::future::join_all;
@@ -11,7 +12,7 @@ use futures_util::future::join_all;
 use super::backups::{TIMEOUT, back_up, restore};
 use super::probes::Probe;
 use crate::stack::catching_up::Meanwhile;
-use crate::stack::world::{Failure, World, lock};
+use crate::stack::world::{Failure, World};
 
 /// What a node says while it believes that a restore is running.
 const RESTORING: &str = "is being restored";

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use funk::Builder;
+use funk::internal::lock;
 use funk_state::store::{SimulatedStore, StoreFaults};
 use funk_state::{Entities, EntityClient};
 use futures_util::future::join_all;
@@ -33,7 +34,7 @@ pub use plan::{EntityPlan, Store};
 use super::plan::{Plan, Transport};
 use super::record::{Record, Shared};
 use super::trace::Mark;
-use super::world::{Failure, World, lock};
+use super::world::{Failure, World};
 use crate::invariants::entities::{Action, Ledger, Outcome, Request, RequestId, Route};
 
 /// How late a timer may fire on a healthy cluster, beside the differences between clocks. It may be in backoff.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk::store::volume::PARTIAL_MARK;
+use funk::wal::volume::PARTIAL_MARK;
 use serde::{Deserialize, Serialize};
 
 use super::EntityPlan;

@@ -4,15 +4,16 @@
 //! come, those that concern a moment of true time after every step of the simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use funk::engine::replicated::Pending;
 use funk::engine::shard_map::ShardMap;
 use funk::engine::{LeaseView, NodeState, Role};
-use funk::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId, Term};
+use funk::ids::{ClusterId, LogIndex, RaftId, Term};
+use funk::internal::lock;
 use funk::time::Time;
-use funk::{NodeStatus, OwnedShard, ShardGuard};
+use funk::{Epoch, Instance, NodeId, NodeStatus, OwnedShard, ShardGuard, ShardId};
 
 use super::carts;
 use super::entities::EntityRecord;
@@ -227,7 +228,7 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Record> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The observer of a run of this node that is about to begin.

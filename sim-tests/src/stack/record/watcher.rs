@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::Balance;
 use funk::engine::replicated::{Change, Pending};
 use funk::engine::{Engine, Event, Input, LeaseView, NodeState, Output};
-use funk::ids::{ClusterId, Epoch, LogIndex, MemberKind, RaftId, ShardId, Term};
+use funk::ids::{ClusterId, LogIndex, RaftId, Term};
 use funk::log_message::LogMessage;
 use funk::observer::Observer;
 use funk::time::Time;
+use funk::{Balance, Epoch, MemberKind, ShardId};
 
 use super::DiskFault;
 use super::{Phase, Record, RunView, Shared};

@@ -5,16 +5,16 @@ mod phases;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use funk::ids::{BootId, NodeId};
+use funk::ids::BootId;
+use funk::internal::lock;
 use funk::recover::force_new_cluster_on;
-use funk::store::sim_disk::SimDisk;
 use funk::time::Time;
-use funk::timing::Timing;
 use funk::versions::VersionRange;
-use funk::{Balance, Builder, Cluster};
+use funk::wal::sim_disk::SimDisk;
+use funk::{Balance, Builder, Cluster, NodeId, Timing};
 use funk_sim::runner::Watchdog;
 use funk_sim::{Clock, Names, Network, NodeOptions, SimCluster, SimulationConfig};
 
@@ -484,10 +484,6 @@ impl World {
         self.faults
             .strike(since, sim, &self.names[..started.count()], shared);
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What a node of the plan is made of.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
+use funk::internal::lock;
 use funk::time::Time;
 
-use super::{Failure, Outcome, World, lock};
+use super::{Failure, Outcome, World};
 use crate::invariants::{Violation, i9_nothing_lost};
 use crate::stack::disk_faults::may_lose_store;
 use crate::stack::faults::{limit_links_to, start_what_is_down};

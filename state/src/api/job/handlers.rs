@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use funk::internal::lock;
 use funk::transport::BoxFuture;
 
 use super::errors::{ErrorTypes, StepError, causes, reason_to_give_up};
 use super::{Job, Run};
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::record::Failed;
-use crate::lock;
 use crate::shell::registry::RunJob;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::shortened;

@@ -16,6 +16,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::typed::Message;
 use funk_history::trace::{Handler, Source, Trace};
 use serde::de::DeserializeOwned;
@@ -232,7 +233,7 @@ impl<T: EntityState> Job<T> {
         F: Future<Output = Result<R, BoxError>>,
     {
         // This commit may cancel or replace the job.
-        crate::lock(&self.run.permit).take();
+        lock(&self.run.permit).take();
         let trace = self.run.trace(Source::Update, step);
         let mut handler = Some(async { Ok(Updated(change(Entity::current().await?).await)) });
         match self
@@ -284,7 +285,7 @@ impl Run {
     }
 
     async fn open(&self) -> Transaction {
-        crate::lock(&self.permit).take();
+        lock(&self.permit).take();
         let opened = Box::pin(async {
             let entity = RecordKey::entity(&self.kind, &self.request.key)?;
             Transaction::open(

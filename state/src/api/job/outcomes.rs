@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::Request;
-use funk::call::DEFAULT_DEADLINE;
+use funk::defaults::DEFAULT_DEADLINE;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::time::Time;
 
 use super::Run;
 use crate::format::steps::{begun_row, step_row};
-use crate::lock;
 use crate::shell::transaction::steps::permits::IdPrefix;
 
 /// An older permit is not used, because the job may have been cancelled since.

@@ -3,10 +3,11 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use funk::internal::lock;
+
 use super::Run;
 use crate::format::record::State;
 use crate::format::steps::{Source, event_row, event_wait, signal_row, step_row, wait_row};
-use crate::lock;
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
 
 /// On average, a job lets other tasks run after so many.

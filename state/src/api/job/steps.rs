@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::time::Time;
 use funk_history::trace::{Source, Stage};
 use serde::Serialize;
@@ -20,7 +21,6 @@ use crate::engine::jobs::tries::Plan;
 use crate::format::json;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::steps::results::{Caller, Step};

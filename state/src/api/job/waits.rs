@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::IntoFuture;
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::transport::BoxFuture;
 use futures_util::future::{maybe_done, select_all};
 use serde::Serialize;
@@ -16,7 +17,6 @@ use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
 use crate::format::steps::Source;
-use crate::lock;
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::internal::lock;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 
@@ -15,7 +16,6 @@ use crate::api::client::EntityClient;
 use crate::engine::durable::Seen;
 use crate::engine::window::{Next, Window};
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::CollectionId;
 use crate::types::position::Position;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
-use funk::call::DEFAULT_DEADLINE;
+use funk::defaults::DEFAULT_DEADLINE;
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 

@@ -6,16 +6,15 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use funk::internal::{Backoff, lock};
 use funk::runtime::Environment;
 use funk::time::Time;
 
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 
 /// How long one request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// The time between two reports of an outage, however many requests wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -58,7 +57,7 @@ impl Retries {
         F: Future<Output = io::Result<T>>,
     {
         let environment = Environment::current();
-        let (mut failing_since, mut backoff) = (None, MIN_BACKOFF);
+        let (mut failing_since, mut backoff) = (None, BACKOFF.first);
         loop {
             let error = match request().await {
                 Ok(response) => {
@@ -89,7 +88,7 @@ impl Retries {
                 ));
             }
             environment.sleep(environment.jittered(backoff)).await;
-            backoff = MAX_BACKOFF.min(2 * backoff);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

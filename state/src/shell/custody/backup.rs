@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use funk::internal::lock;
+
 use crate::format::periods::portable;
-use crate::lock;
 use crate::store::StoreError;
 use crate::store::control::{Position, Row, SHARD, Snapshot};
 

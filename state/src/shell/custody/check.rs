@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::health::Effect;
+use funk::internal::lock;
 use funk::time::Time;
 use funk::{Cluster, MemberState, NodeId, ShardId};
 
@@ -14,7 +15,6 @@ use crate::engine::custody::{
     encode,
 };
 use crate::format::feed::control::{READER_PREFIX, SETTING_KEY};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{Control, KEY, Row, SHARD, START, Swap};
 use crate::store::{Change, Fence, StoreError};

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::health::Effect;
+use funk::internal::lock;
 use funk::time::Time;
 use funk::{Cluster, Role, ShardId};
 use tokio::sync::{self, watch};
@@ -29,7 +30,6 @@ use super::shards::Shards;
 use crate::engine::Reset;
 use crate::engine::custody::{ControlRecord, Mode, StoreId};
 use crate::engine::schedule::Input;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::Fence;
 use crate::store::control::Snapshot;

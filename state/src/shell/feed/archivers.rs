@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use funk::Cluster;
 use funk::health::Effect;
+use funk::internal::lock;
 
 use super::{Feed, unavailable};
 use crate::format::index::CATALOG_KEY;
-use crate::lock;
 use crate::store::control::START;
 use crate::types::feed::FeedError;
 use crate::wire::feed::Identity;

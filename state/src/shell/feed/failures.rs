@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use crate::lock;
+use funk::internal::lock;
+
 use crate::mutants::{Mutant, mutated};
 use crate::wire::feed::HandlerFailure;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ShardGuard;
+use funk::internal::Backoff;
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use tokio::sync::{OnceCell, watch};
@@ -25,8 +26,7 @@ const OWNERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a read waits for changes. Afterwards the handler notices if its position was forgotten.
 const WAIT: Duration = Duration::from_secs(5);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 enum Failure {
     /// The store or the feed is unavailable, which has its own condition.
@@ -134,7 +134,7 @@ impl Feed {
             return std::future::pending().await;
         };
         let environment = self.node.environment();
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = BACKOFF.first;
         while self.custody.is_recording() {
             backoff = match environment
                 .timeout(DISCOVERY_INTERVAL, discover())
@@ -143,7 +143,7 @@ impl Feed {
             {
                 Some(found) if found != current => return Some(found),
                 Some(_) => DISCOVERY_INTERVAL,
-                None => (backoff * 2).min(DISCOVERY_INTERVAL),
+                None => BACKOFF.after(backoff).min(DISCOVERY_INTERVAL),
             };
             environment.sleep(backoff).await;
         }
@@ -163,7 +163,7 @@ impl HandlerSet<'_> {
 
     async fn serve(&self, handler: &ChangeHandler) {
         let Feed { node, failures, .. } = self.feed;
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = BACKOFF.first;
         let mut wait = Duration::ZERO;
         while let Some(read) = self.unless_ending(self.read(handler, wait)).await {
             wait = Duration::ZERO;
@@ -175,18 +175,18 @@ impl HandlerSet<'_> {
             match handled.await {
                 Ok(is_current) => {
                     failures.remove(&handler.name);
-                    backoff = MIN_BACKOFF;
+                    backoff = BACKOFF.first;
                     wait = if is_current { WAIT } else { wait };
                     continue;
                 }
-                Err(Failure::Transient) => backoff = backoff.min(MAX_BACKOFF / 10),
+                Err(Failure::Transient) => backoff = backoff.min(BACKOFF.max / 10),
                 Err(Failure::Lasting(cause)) => {
                     tracing::warn!(node = %node.name(), handler = handler.name, error = cause.text(), "a handler of changes failed, and will be retried");
                     failures.record(&handler.name, cause);
                 }
             }
             self.unless_ending(node.environment().sleep(backoff)).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::moves::Transferred;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster, ShardId};
@@ -18,7 +19,6 @@ use crate::engine::health::{Health, Report};
 use crate::format::index::Catalog;
 use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
-use crate::lock;
 use crate::store::control::Control;
 use crate::store::log::{LogStore, OnDelivery, TAG};
 use crate::store::{Pending, Scan, Scanned, Store, StoreError};

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::lock;
 
 use super::Indexes;
 use crate::engine::Shard;
 use crate::format::index::IndexId;
 use crate::format::keys::{prefixed, successor};
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::store::Scan;
 use crate::types::error::Error;
 

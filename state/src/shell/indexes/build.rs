@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk::internal::{Backoff, lock};
 use funk::{OwnedShard, ShardId};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -12,7 +13,6 @@ use super::Indexes;
 use crate::format::index::{Catalog, Declared, IndexId, Pass, SHARD};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::MIN_BACKOFF;
 use crate::shell::declarations::MAX_BACKOFF;
@@ -71,7 +71,7 @@ impl Indexes {
                     Ok(Stepped::AllFailed) | Err(_) => {
                         let woken = self.has_passes.notified();
                         node.environment().timeout(backoff, woken).await;
-                        backoff = (backoff * 2).min(MAX_BACKOFF);
+                        backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF).after(backoff);
                     }
                 }
             }

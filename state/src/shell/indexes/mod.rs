@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::lock;
 use funk::time::Time;
 use tokio::sync::{Notify, Semaphore};
 
@@ -36,7 +37,6 @@ use super::registry::Registry;
 use super::shards::Shards;
 use crate::engine::{Access, Reset};
 use crate::format::index::{CATALOG_KEY, Catalog, IndexId, SHARD};
-use crate::lock;
 use crate::types::error::Error;
 use crate::wire::encode;
 use crate::wire::index::IndexCall;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use funk::OwnedShard;
+use funk::internal::lock;
 
 use super::Indexes;
 use crate::format::index::SHARD;
-use crate::lock;
 use crate::store::Scan;
 use crate::types::error::Error;
 

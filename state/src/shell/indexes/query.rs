@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::lock;
 
 use super::Indexes;
 use crate::format::index::{CATALOG_KEY, Catalog, EXPLICIT, IndexId, SHARD, STALE};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{prefixed, successor};
 use crate::format::record::{Content, Record, RecordKey};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::{catalog_of, each, one_row};
 use crate::shell::node::counters::Count;

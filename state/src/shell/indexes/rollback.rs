@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use funk::internal::lock;
 use futures_util::future::try_join_all;
 
 use super::Indexes;
 use crate::format::index::{IndexId, SHARD};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::wire::index::IndexCall;

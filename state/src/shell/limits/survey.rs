@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use funk::OwnedShard;
+use funk::internal::lock;
 use funk::time::Time;
 
 use super::Limits;
 use crate::format::index::SHARD;
 use crate::format::record::Record;
 use crate::format::tickets::{Declared, LimitRecord, Tickets};
-use crate::lock;
 use crate::shell::records::reads::Layers;
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};

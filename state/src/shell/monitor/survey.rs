@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::internal::lock;
 
 use super::{Backlogs, Monitor};
 use crate::engine::backlog::{Ages, Background, Failure, MIN_FAILURES};
@@ -17,7 +18,6 @@ use crate::format::head::Collection;
 use crate::format::key_type::KeyType;
 use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
 use crate::shell::scheduler::running::RECOVERED_AFTER;

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::health::Effect;
-use funk::ids::MemberKind;
 use funk::internal::extension::Extension;
 use funk::runtime::Environment;
 use funk::status::MemberStatus;
 use funk::transport::{BoxFuture, Stream};
-use funk::{Cluster, MemberState, NodeId, Role, ServiceError, ServiceRequest};
+use funk::{Cluster, MemberKind, MemberState, NodeId, Role, ServiceError, ServiceRequest};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

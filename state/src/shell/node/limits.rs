@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use funk::internal::lock;
 use tokio::sync::Notify;
 
-use crate::lock;
 use crate::wire::limits::Changed;
 
 /// Beyond this number, the node forgets which limits are contended.

@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use funk::NodeId;
+use funk::internal::lock;
 use funk::status::EntityCounts;
 use funk::time::Time;
 
 use crate::engine::MIN_BACKOFF;
 use crate::engine::backlog::{Backlog, Failure, MIN_FAILURES};
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::wire::limits::LimitReport;
 
 /// How long a failure of a timer is reported: at least one timeout of its handler, and at most twice its longest backoff.

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use funk::ShardId;
+use funk::internal::lock;
 use funk::time::Time;
 #[cfg(feature = "http")]
 use funk_http::internal::proxy::Limiter;
 
 use crate::engine::top::{Recent, Tally};
 use crate::format::record::{ARE_KEYS_SECRET, RecordKey};
-use crate::lock;
 use crate::types::activity::Activity;
 use crate::types::limits::MAX_TOP_KEYS;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use funk::ShardId;
+use funk::internal::lock;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::{MAX_BACKOFF, MIN_BACKOFF, Pipeline, SHARDS_PER_REQUEST, fill};
+use super::{BACKOFF, Pipeline, SHARDS_PER_REQUEST, fill};
 use crate::engine::resend::{Next, Resend};
 use crate::engine::schedule::Input;
 use crate::engine::{Committed, Shard};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::each;
 use crate::shell::shards::SharedShard;
@@ -78,7 +78,7 @@ impl Pipeline {
             ready = fill(ready, &mut queue, SHARDS_PER_REQUEST).await;
             // Until each shard knows the outcome of its batch, or needs a claim (rule O4).
             let _committing = self.custody.committing.lock().await;
-            let (mut commit, mut backoff) = (Commit::default(), MIN_BACKOFF);
+            let (mut commit, mut backoff) = (Commit::default(), BACKOFF.first);
             commit.add(&mut ready, &self);
             while !commit.batches.is_empty() {
                 let outcomes = self.send_commit(&mut commit).await;
@@ -87,7 +87,7 @@ impl Pipeline {
                     break;
                 }
                 self.node.environment().sleep(backoff).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                backoff = BACKOFF.after(backoff);
                 if !queue.is_empty() {
                     let limit = SHARDS_PER_REQUEST - commit.batches.len();
                     ready = fill(ready, &mut queue, limit).await;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::ShardId;
+use funk::internal::Backoff;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -27,8 +28,8 @@ pub(super) const SHARDS_PER_REQUEST: usize = 4_096;
 const LOADS_IN_FLIGHT: usize = 3;
 const KEYS_PER_LOAD: usize = 128;
 const LOAD_BACKOFF: Duration = Duration::from_millis(20);
-pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(5);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
+pub(super) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 /// A former owner's claims are rejected until it learns that it has lost the shards. So many in a row mean something else.
 const REJECTIONS_BEFORE_WARNING: u32 = 40;
 
@@ -74,7 +75,7 @@ impl Pipeline {
         mut queue: UnboundedReceiver<Arc<SharedShard>>,
         on_indexes: impl Fn(),
     ) {
-        let (mut is_open, mut backoff, mut rejections) = (true, MIN_BACKOFF, 0);
+        let (mut is_open, mut backoff, mut rejections) = (true, BACKOFF.first, 0);
         loop {
             let shards = fill(Vec::new(), &mut queue, SHARDS_PER_REQUEST).await;
             self.custody
@@ -111,7 +112,7 @@ impl Pipeline {
                 self.shards.schedule(Input::DueAt(0));
             }
             let Some(failed) = accepted.iter().position(|is_accepted| !is_accepted) else {
-                (backoff, rejections) = (MIN_BACKOFF, 0);
+                (backoff, rejections) = (BACKOFF.first, 0);
                 continue;
             };
             rejections += u32::from(is_open);
@@ -123,7 +124,7 @@ impl Pipeline {
                 );
             }
             self.node.environment().sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff = BACKOFF.after(backoff);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use funk::internal::lock;
 use funk::{OwnedShard, ShardId};
 use futures_util::future::{try_join, try_join_all};
 
@@ -11,7 +12,6 @@ use crate::engine::rows::Outgoing;
 use crate::format::key_type::KeyType;
 use crate::format::keys::successor;
 use crate::format::record::{Record, RecordKey};
-use crate::lock;
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::ShardId;
+use funk::internal::lock;
 use funk::time::Time;
 
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::shell::transaction::attempt::Attempt;
 
 /// A job no longer counts as failing once an attempt has run for so long.

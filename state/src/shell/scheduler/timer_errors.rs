@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use funk::internal::lock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::wire::{FailingTimers, Page};
 
 const MAX_ERRORS: usize = 4_096;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use funk::internal::Form;
+use funk::internal::{Form, lock};
 use funk::moves::{ExportRequest, Exported, GainedShard};
 use funk::transport::BoxFuture;
 use funk::{AcquireError, Cluster, OwnedShard, Service, ServiceError, ServiceRequest};
@@ -36,7 +36,6 @@ use super::shards::{Queues, Shards};
 use crate::format::head::Head;
 use crate::format::index::SHARD;
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::shell::registry::Asked;
 use crate::store::Store;
 use crate::store::log::LogStore;

@@ -7,6 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use funk::internal::lock;
 use funk::limits::MAX_SHARDS;
 use funk::time::Time;
 use funk::{OwnedShard, ShardGuard, ShardId};
@@ -20,7 +21,6 @@ use crate::engine::schedule::Input;
 use crate::engine::{Denied, Hold, Load, Output, Shard, Ticket};
 use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
-use crate::lock;
 use crate::store::{Fence, Scan, Scanned};
 use crate::types::error::Error;
 use crate::wire::Wake;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use funk::OwnedShard;
+use funk::internal::lock;
 use futures_util::future::try_join_all;
 
 use super::attempt::Attempt;
@@ -15,6 +16,7 @@ use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::repeat::Rule;
+use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
 use crate::shell::records::Records;
@@ -26,7 +28,6 @@ use crate::types::items::Items;
 use crate::types::limits::{MAX_ITEM_BYTES, MAX_RETURNED_MESSAGE_BYTES, MAX_ROW_BYTES};
 use crate::types::position::Position;
 use crate::wire::encode;
-use crate::{later, lock};
 
 const MAX_REMEMBERED_ROWS: usize = 1_024;
 

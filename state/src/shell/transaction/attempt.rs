@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use funk::internal::lock;
 use tokio::sync::{Notify, watch};
 
 use super::stored::Stored;
@@ -158,7 +159,7 @@ impl Attempt {
 
     /// Whether earlier attempts have left rows that this one has not got yet (rule W11).
     pub fn has_replay(&self) -> bool {
-        crate::lock(&self.stored).unread.is_some()
+        lock(&self.stored).unread.is_some()
     }
 
     /// At least so many waits for events of this name have ended, with outcomes from pages.

@@ -28,12 +28,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::wal::files::STEP_BYTES;
 use funk::wal::volume::{Volume, VolumeFile};
 use redb::BackendError;
 
 use super::block_set::BlockSet;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 
 const MAGIC: &[u8; 8] = b"funk-ent";

@@ -24,11 +24,11 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::wal::volume::{Volume, VolumeFile};
 use redb::ReadableDatabase;
 
 use super::batch::row_bytes;
-use crate::lock;
 use absent::Absent;
 use blocks::{Backend, Blocks};
 pub(super) use release::Effort;

@@ -3,10 +3,11 @@
 use std::cmp::Reverse;
 use std::io;
 
+use funk::internal::lock;
+
 use super::blocks::BLOCK;
 use super::free_list::used_blocks;
 use super::{Commit, Database};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 
 /// So much unused space is not worth releasing on a disk that has room, nor is a thirty-second of a larger file.

@@ -6,11 +6,11 @@ use std::sync::{Arc, Condvar};
 use std::time::Duration;
 
 use funk::internal::extension_state::Checkpoint;
+use funk::internal::lock;
 use funk::wal::volume::Volume;
 
 use super::LogStore;
 use super::space::is_tight;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::disk::{Commit, Compaction, Database, Effort};
 use crate::store::table::{Base, Table};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::Cluster;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use serde::{Deserialize, Serialize};
 
 use super::LogStore;
 use super::progress::Progress;
 use super::space::on_disk;
-use crate::lock;
 use crate::store::Store;
 use crate::store::disk::Compaction;
 

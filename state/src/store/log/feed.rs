@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
+use funk::internal::lock;
 use funk::wal::volume::Lane;
 
 use super::LogStore;
 use super::entry::Entry;
 use super::unapplied::Scope;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::Pending;
 use crate::store::control::{Position, Row};

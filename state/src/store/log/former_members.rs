@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk::{Cluster, NodeId};
 
 use super::LogStore;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::StoreError;
 use crate::store::control::{Control, Swap};

@@ -3,11 +3,11 @@
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 
+use funk::internal::lock;
 use funk::wal::files::Space;
 use funk::wal::volume::Lane;
 
 use super::LogStore;
-use crate::lock;
 use crate::store::control::{Position, Row, Snapshot};
 use crate::store::table::{Table, View};
 use crate::store::{Pending, StoreError};

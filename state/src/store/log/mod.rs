@@ -45,6 +45,7 @@ use bytes::Bytes;
 use funk::ids::LogIndex;
 use funk::internal::extension::Watched;
 use funk::internal::extension_state::Urgency;
+use funk::internal::lock;
 use funk::wal::volume::{Lane, Volume};
 use funk::{Cluster, ProposeError, Proposed, ShardId};
 
@@ -53,7 +54,6 @@ use super::control::{Control, Inspection, Position, Snapshot, Swap};
 use super::disk::Database;
 use super::table::{Read, Table};
 use super::{Batch, DueScan, Fence, Pending, Scan, Scanned, Store, StoreError};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use entry::{Entry, decode_response};
 use hold::{Backup, Hold};

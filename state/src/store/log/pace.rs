@@ -5,11 +5,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use funk::NodeId;
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::time::Time;
 
 use super::update::page_bytes;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 
 /// By how many pages the writes may get ahead of an update.

@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::time::Time;
-
-use crate::lock;
 
 /// Progress is logged after each tenth, and at least this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);

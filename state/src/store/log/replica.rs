@@ -9,6 +9,7 @@ use funk::ids::LogIndex;
 use funk::internal::extension_state::{
     Checkpoint, Export, ExtensionSnapshot, ExtensionState, Received, Update,
 };
+use funk::internal::lock;
 use funk::wal::volume::Volume;
 use funk::{Applied, NodeId};
 
@@ -16,7 +17,6 @@ use super::LogStore;
 use super::checkpoints::ROW_COST_BYTES;
 use super::entry::{Entry, FORMAT, SKIPPED, decode_reference, encode_reference};
 use super::update::Sender;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::disk::Database;
 use crate::store::table::{Known, Table, Totals};

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::{Cluster, MemberInfo, MemberState};
 use tokio::sync::Notify;
 
@@ -11,7 +12,6 @@ use super::LogStore;
 use super::members::with_log;
 use super::pace::explain;
 use super::space::Disk;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use funk::ShardId;
+use funk::internal::lock;
 use tokio_postgres::types::Type;
 
 use super::control::{PAGE, paged_row};
@@ -12,7 +13,6 @@ use super::functions::Function;
 use super::pool::Parameter;
 use super::{COMMIT, PostgresStore, column, expand, signed};
 use crate::format::feed::{Boundary, Frame, MAX_RAISE_MS, OVERHEAD_BYTES, sum_of};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::{MAX_PAGE_ROWS, Position, Row};
 use crate::store::feed::{Bounds, FeedStore, MAX_STEP_RECORDS, MAX_TRIM_BYTES, Stored};

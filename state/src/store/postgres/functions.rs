@@ -9,13 +9,13 @@
 
 use std::sync::{Mutex, OnceLock};
 
+use funk::internal::lock;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::pool::Parameter;
 use super::{COMMIT, LOAD, PostgresStore, column, expand, feed, quoted, scan};
-use crate::lock;
 use crate::store::StoreError;
 
 const SETTINGS: &str = "SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off";

@@ -6,9 +6,10 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use funk::internal::lock;
 use funk::runtime::Environment;
 use futures_util::future::join;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -87,7 +88,7 @@ impl Pool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 
     async fn check_out(self: &Arc<Self>) -> Result<Checkout, String> {

@@ -7,10 +7,10 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
+use funk::internal::lock;
 
 use super::keys;
 use super::layers::View;
-use crate::lock;
 
 /// With so many keys left, the front advances no further.
 const MAX_FRONT_KEYS: usize = 4_096;

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use crate::common::{World, add, get, simulate, three};
 use bytes::Bytes;
-use funk::ids::{BootId, ClusterName, Instance, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::limits::MAX_METADATA_BYTES;
 use funk::runtime::Environment;
 use funk::transport::memory::MemoryTransport;
 use funk::transport::{LocalNode, PeerKind, Transport};
 use funk::wire::{Rpc, RpcError, StreamKind};
 use funk::{
-    CallError, Caller, Client, Metadata, NodeId, NodeState, Request, Role, Service, ServiceError,
-    ServiceRequest, Storage,
+    CallError, Caller, Client, Instance, Metadata, NodeId, NodeState, Request, Role, Service,
+    ServiceError, ServiceRequest, Storage,
 };
 use tokio::sync::Notify;
 

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, NodeId};
+use funk::ids::BootId;
 use funk::runtime::Environment;
 use funk::transport::Transport;
 use funk::transport::memory::{MemoryNetwork, MemoryTransport};
 use funk::{
-    Applied, Builder, Cluster, ReplicatedState, Request, RestoreError, Service, ServiceError,
-    ServiceRequest, StartError, Storage,
+    Applied, Builder, Cluster, NodeId, ReplicatedState, Request, RestoreError, Service,
+    ServiceError, ServiceRequest, StartError, Storage,
 };
 use futures_util::future::LocalBoxFuture;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use funk::health::Effect;
-use funk::store::sim_disk::SimDisk;
+use funk::wal::sim_disk::SimDisk;
 use funk::{
     AcquireError, Builder, Cluster, OwnedShard, Role, Service, ServiceError, ServiceRequest,
     Storage,

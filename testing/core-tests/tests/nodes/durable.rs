@@ -8,9 +8,9 @@ use crate::common::{PATIENCE, World, add, simulate};
 use funk::ids::{ClusterId, StoreId};
 use funk::recover::{EPOCH_LEAP, force_new_cluster};
 use funk::runtime::Environment;
-use funk::store::sim_disk::{SimDisk, Unsynced};
 use funk::transport::Transport;
 use funk::transport::memory::MemoryNetwork;
+use funk::wal::sim_disk::{SimDisk, Unsynced};
 use funk::{Cluster, NodeState, StartError, Storage, StorageError};
 
 /// A directory that goes with the test.
@@ -417,7 +417,7 @@ fn a_new_cluster_is_made_from_one_directory_and_old_tokens_stay_fenced() {
 
 #[test]
 fn a_node_whose_files_are_deleted_acknowledges_nothing_more() {
-    use funk::store::files::Files;
+    use funk::wal::files::Files;
 
     // The identity alone, the log alone, and a log that is replaced by an empty file.
     for (is_identity, is_replaced) in [(true, false), (false, false), (false, true)] {

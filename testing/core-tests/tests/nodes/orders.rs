@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use funk::ids::MemberKind;
 use funk::transport::Transport;
-use funk::{Client, NodeId, Order, OrderError, ShardId, Storage};
+use funk::{Client, MemberKind, NodeId, Order, OrderError, ShardId, Storage};
 
 use crate::common::{PATIENCE, World, add, simulate, three};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use funk::status::Failover;
-use funk::store::sim_disk::SimDisk;
+use funk::wal::sim_disk::SimDisk;
 use funk::{Storage, Timing};
 use tokio::time::sleep;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use funk::recover::force_new_cluster_on;
-use funk::store::sim_disk::SimDisk;
+use funk::wal::sim_disk::SimDisk;
 use funk::{Cluster, StartError, Storage, StorageError};
 
 use crate::common::{PATIENCE, World, add, simulate, three};

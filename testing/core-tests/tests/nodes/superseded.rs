@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::common::{CounterService, Counters, PATIENCE, World, add, simulate};
-use funk::ids::{BootId, ShardId};
+use funk::ids::BootId;
 use funk::runtime::Environment;
-use funk::{Cluster, Event, NodeState, Notice};
+use funk::{Cluster, Event, NodeState, Notice, ShardId};
 
 /// A second process of the name `n1`, at an address of its own.
 async fn second_n1(world: &World, boot: u64) -> Cluster {

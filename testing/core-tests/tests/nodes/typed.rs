@@ -275,9 +275,7 @@ fn j7_another_release_gets_the_value_that_was_sent_or_none() {
 
         // A caller of protocol version 8 sends no form, and cannot read one.
         let body = postcard::to_extend(&(<old::Batch<old::Power>>::name(), [0_u8]), Vec::new());
-        let answer = client
-            .call(funk::call::Request::key("d1", body.unwrap()))
-            .await;
+        let answer = client.call(funk::Request::key("d1", body.unwrap())).await;
         assert_eq!(*answer.unwrap().body, [1]);
     });
 }

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::runtime::Environment;
 use funk::transport::{
     Incoming, LocalNode, Peer, Stream, Transport, TransportCounters, TransportError,
 };
 use funk::versions::VersionRange;
+use funk::{Instance, NodeId};
 use funk_quic::{Authority, Credentials, Issued, PeerName, QuicConfig, QuicTransport, Validity};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::runtime::Environment;
 use funk::transport::conformance::{CASES, Fixture};
 use funk::transport::{BoxFuture, Transport, TransportError};

@@ -5,8 +5,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::transport::{Incoming, LocalNode, PeerKind, Transport};
+use funk::{Instance, NodeId};
 use funk_sim::{SimNode, Simulation};
 use tokio::sync::mpsc;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use funk::ids::NodeId;
+use funk::NodeId;
 use funk::runtime::Environment;
 use funk::transport::conformance::{CASES, Case, Fixture, Part};
 use funk::transport::{BoxFuture, PeerKind, Transport, TransportError};

@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, ClusterName, Instance, NodeId, PeerAddr};
+use funk::ids::{BootId, ClusterName, PeerAddr};
 use funk::transport::{Incoming, LocalNode, PeerKind};
 use funk::wire::{Rpc, StreamKind, accept, serve};
+use funk::{Instance, NodeId};
 use funk_sim::{Clock, Network, SimNode, Simulation, SimulationConfig};
 
 const NODES: [&str; 4] = ["ant", "bee", "cat", "dog"];

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::ids::{BootId, ClusterName, Instance, NodeId};
+use funk::ids::{BootId, ClusterName};
 use funk::transport::{Incoming, LocalNode, PeerKind, Stream, Transport, TransportError};
+use funk::{Instance, NodeId};
 use funk_sim::{Clock, Network, SimNode, Simulation, SimulationConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

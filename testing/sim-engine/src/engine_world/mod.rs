@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use funk::engine::{Input, Message, Tags};
-use funk::ids::{BootId, ClusterId, Epoch, Instance, LogIndex, NodeId, RaftId, ShardId};
+use funk::ids::{BootId, ClusterId, LogIndex, RaftId};
 use funk::transport::Peer;
+use funk::{Epoch, Instance, NodeId, ShardId};
 
 use crate::invariants::i2_same_maps::SameMaps;
 use crate::invariants::i3_fencing::Fencing;

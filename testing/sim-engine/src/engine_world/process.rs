@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use funk::engine::shard_map::ShardMap;
 use funk::engine::{Engine, Input, LeaseView};
-use funk::ids::{ClusterId, Epoch, Instance, LogIndex, ShardId};
+use funk::ids::{ClusterId, LogIndex};
 use funk::time::Time;
+use funk::{Epoch, Instance, ShardId};
 
 use super::Event;
 use super::clock::TrueTime;

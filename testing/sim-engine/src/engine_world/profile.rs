@@ -4,7 +4,7 @@ use funk_sim::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-use funk::timing::Timing;
+use funk::Timing;
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

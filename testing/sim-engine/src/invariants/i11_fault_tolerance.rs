@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use funk::ids::{MemberKind, RaftId};
-use funk::{MemberState, NodeStatus};
+use funk::ids::RaftId;
+use funk::{MemberKind, MemberState, NodeStatus};
 
 use super::{Verdict, Violation};
 

@@ -1,7 +1,7 @@
 //! I1: no two nodes would hand out a guard for the same shard, and nobody serves a shard while another node has a
 //! live guard in flight on it.
 
-use funk::ids::{Epoch, ShardId};
+use funk::{Epoch, ShardId};
 
 use super::{Serving, Verdict, Violation, token};
 
@@ -48,7 +48,8 @@ fn describe(node: &Serving<'_>, shard: ShardId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use funk::ids::{BootId, Instance, NodeId};
+    use funk::ids::BootId;
+    use funk::{Instance, NodeId};
 
     #[test]
     fn two_servers_or_a_server_and_a_guard_are_seen_and_a_lapsed_lease_is_not_served() {

@@ -76,7 +76,8 @@ impl SameMaps {
 mod tests {
     use super::*;
     use funk::engine::placement::{Candidate, place};
-    use funk::ids::{BootId, Instance, NodeId};
+    use funk::ids::BootId;
+    use funk::{Instance, NodeId};
     use std::collections::BTreeSet;
 
     fn map(index: u64, node: &str) -> Arc<ShardMap> {

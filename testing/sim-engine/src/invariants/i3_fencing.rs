@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use funk::ids::{Epoch, Instance, ShardId};
+use funk::{Epoch, Instance, ShardId};
 
 use super::Violation;
 
@@ -60,7 +60,8 @@ impl Fencing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use funk::ids::{BootId, NodeId};
+    use funk::NodeId;
+    use funk::ids::BootId;
 
     #[test]
     fn a_shared_token_and_a_live_guard_that_is_rejected_are_seen() {

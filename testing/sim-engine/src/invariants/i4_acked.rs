@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, Instance, LogIndex, ShardId};
+use funk::ids::LogIndex;
+use funk::{Epoch, Instance, ShardId};
 
 use super::{Verdict, Violation};
 

@@ -5,7 +5,7 @@
 
 use funk::engine::placement::{Balance, Candidate, minimum_moves};
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{NodeId, ShardId};
+use funk::{NodeId, ShardId};
 
 use super::{Verdict, Violation};
 

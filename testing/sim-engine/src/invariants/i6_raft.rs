@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use funk::ids::{Instance, LogIndex, Term};
+use funk::Instance;
+use funk::ids::{LogIndex, Term};
 
 use super::{Verdict, Violation};
 
@@ -111,7 +112,8 @@ impl RaftLogs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use funk::ids::{BootId, NodeId};
+    use funk::NodeId;
+    use funk::ids::BootId;
 
     fn instance(name: &str) -> Instance {
         Instance {

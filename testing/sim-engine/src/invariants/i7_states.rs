@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use funk::engine::shard_map::ShardMap;
 use funk::engine::{Event, NodeState, Role};
-use funk::ids::{Epoch, LogIndex, NodeId, ShardId};
+use funk::ids::LogIndex;
+use funk::{Epoch, NodeId, ShardId};
 
 use super::{Verdict, Violation};
 

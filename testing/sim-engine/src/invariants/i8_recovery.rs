@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use funk::engine::placement::Balance;
-use funk::ids::{Epoch, Instance, ShardId};
+use funk::{Epoch, Instance, ShardId};
 
 use super::i5_fewest_moves::sharers;
 use super::{Final, Verdict, Violation, token};

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, Instance, NodeId, ShardId};
+use funk::{Epoch, Instance, NodeId, ShardId};
 
 pub mod entities;
 pub mod i10_linearizable;

@@ -1,7 +1,7 @@
 //! A shard that does not move is served without a pause through a map change: it is closed only if a map takes it.
 
 use funk::engine::shard_map::ShardMap;
-use funk::ids::{Epoch, Instance, ShardId};
+use funk::{Epoch, Instance, ShardId};
 
 use super::{Verdict, Violation};
 

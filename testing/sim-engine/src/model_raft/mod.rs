@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use funk::Timing;
 use funk::engine::replicated::{Change, Replicated};
 use funk::ids::{ClusterId, LogIndex, Term};
 use funk::log_message::LogMessage;
 use funk::time::Time;
-use funk::timing::Timing;
 
 mod election;
 mod log;

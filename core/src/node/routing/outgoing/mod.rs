@@ -23,6 +23,7 @@ use crate::runtime::SpawnOnDrop;
 use crate::telemetry::simulated;
 use crate::telemetry::spans::{self, CallStats};
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::backoff::Backoff;
 use crate::types::call::{Answer, CallError, Request, Target};
 use crate::types::context::{Caller, Context};
 use crate::types::ids::{ClusterId, Epoch, Instance, LogIndex, NodeId, PeerAddr, ShardId};
@@ -34,10 +35,8 @@ use exchange::Exchange;
 mod abandon;
 mod exchange;
 
-/// Initial backoff between attempts. It doubles up to [`MAX_BACKOFF`], and any change of routes cuts it short.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-/// Maximum backoff between attempts.
-const MAX_BACKOFF: Duration = Duration::from_millis(50);
+/// The backoff between attempts. Any change of routes cuts it short.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 /// Backoff during a hand-over. Long, because thousands of calls may be waiting, and the next map wakes them anyway.
 const HAND_OVER_BACKOFF: Duration = Duration::from_millis(500);
 /// A rejection that took longer was held up by a pause or a cut, and says little about the next one (rule C10).
@@ -276,7 +275,7 @@ pub(super) async fn deliver(
     };
     let mut changes = node.changes.subscribe();
     let mut permit = None;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF.first;
     let mut redirect = None;
     loop {
         if node.is_stopped() {
@@ -319,7 +318,7 @@ pub(super) async fn deliver(
                         service: service.clone(),
                     }));
                 }
-                backoff = MAX_BACKOFF;
+                backoff = BACKOFF.max;
                 format!("service {service:?} to be registered on {owner}").into()
             }
             Attempt::NotServing => {
@@ -333,7 +332,7 @@ pub(super) async fn deliver(
         let took = node.environment.now().since(progress.attempt_begun);
         if redirect.is_some() {
             // Follow one redirect at once. A second in a row backs off like any other retry.
-            if std::mem::replace(&mut backoff, MAX_BACKOFF) != MAX_BACKOFF {
+            if std::mem::replace(&mut backoff, BACKOFF.max) != BACKOFF.max {
                 continue;
             }
         }
@@ -348,9 +347,9 @@ pub(super) async fn deliver(
         }
         let changed = node.environment.timeout(backoff, changes.changed()).await;
         backoff = if changed.is_some() {
-            INITIAL_BACKOFF
+            BACKOFF.first
         } else {
-            (backoff * 2).min(MAX_BACKOFF)
+            BACKOFF.after(backoff)
         };
         progress.attempt_begun = node.environment.now();
         if was_rejected

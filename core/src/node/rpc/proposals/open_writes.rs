@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
@@ -10,6 +10,7 @@ use tokio::sync::RwLock;
 use crate::node::routing::CallerId;
 use crate::runtime::Environment;
 use crate::types::ids::{ShardId, Term};
+use crate::types::sync::lock;
 
 /// At this many fences, those of earlier terms are dropped.
 const FENCE_PRUNE_THRESHOLD: usize = 1_024;
@@ -78,7 +79,7 @@ impl OpenWrites {
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open)
     }
 
     pub(super) fn is_settled(&self, shard: ShardId) -> bool {
@@ -92,7 +93,7 @@ impl OpenWrites {
     }
 
     pub(super) fn fence(&self, id: &WriteId) -> Arc<RwLock<u64>> {
-        let mut fences = self.fences.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fences = lock(&self.fences);
         if fences.len() >= FENCE_PRUNE_THRESHOLD {
             fences.retain(|_, fence| fence.term >= id.term);
         }

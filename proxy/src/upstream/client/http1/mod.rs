@@ -10,11 +10,12 @@ mod socket;
 mod tests;
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use funk::internal::lock;
 use funk_http::internal::identity::Buffering;
 use funk_http::internal::proxy::remove_hops;
 use funk_http::{Body, BoxError};
@@ -46,7 +47,7 @@ impl Pool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(Box<Connection>, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 
     fn take(&self) -> Option<Box<Connection>> {

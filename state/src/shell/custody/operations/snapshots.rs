@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use funk::Cluster;
+use funk::internal::lock;
 
 use super::Operations;
 use crate::engine::custody::{ControlRecord, Mode, decode};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::custody::{Backup, RESTORING};
 use crate::store::control::{Position, Row, SHARD, Snapshot};

@@ -3,10 +3,11 @@
 use super::{Steps, parse};
 use crate::format::record::State;
 use crate::format::steps::{StoredError, error_row, error_rows, map_of};
-use crate::lock;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::items::Items;
+
+use funk::internal::lock;
 
 /// So many rows of a job can be changed in one commit.
 pub(super) const ROWS_PER_COMMIT: usize = 512;

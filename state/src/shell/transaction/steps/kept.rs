@@ -9,13 +9,14 @@ use crate::format::steps::{
     SHARED_MAP, begun_row, event_row, kept_job_of, kept_map_of, map_of, signal_row, step_row,
     wait_row,
 };
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::items::Items;
 use crate::types::limits::MAX_JOBS;
+
+use funk::internal::lock;
 
 /// Resuming forgets so many steps and waits of the failure's handler, and so many final errors. They must fit one commit.
 const MAX_FORGOTTEN: usize = 256;

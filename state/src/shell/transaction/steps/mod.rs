@@ -34,6 +34,7 @@ pub(crate) mod waits;
 
 use bytes::Bytes;
 use funk::OwnedShard;
+use funk::internal::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,7 +44,6 @@ use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{EXHAUSTED, FAILURE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of};
-use crate::lock;
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;

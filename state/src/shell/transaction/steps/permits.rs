@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use funk::internal::lock;
 use sha2::{Digest, Sha256};
 
 use super::{Steps, text};
 use crate::format::causes::{Work, WorkItem};
 use crate::format::record::RecordKey;
 use crate::format::steps::{SEED, UNMARKED, kept_map_of, map_of, step_row};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;

@@ -4,10 +4,11 @@ use super::{Steps, parse};
 use crate::format::keys::successor;
 use crate::format::record::State;
 use crate::format::steps::{BEGUN, Deadline, map_of};
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
+
+use funk::internal::lock;
 
 /// A page ends with the read in which its rows reach this size.
 const PAGE_BYTES: usize = 256 << 10;

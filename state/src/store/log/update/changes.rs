@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use funk::internal::lock;
 
 use crate::format::feed::OVERHEAD_BYTES;
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::{counted_bytes, row_bytes};
 use crate::store::log::entry::Entry;

@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use funk::internal::extension_state::Received;
+use funk::internal::lock;
 use funk::limits::MAX_STATE_BYTES;
 use funk::runtime::Environment;
 use funk::wal::volume::Volume;
@@ -11,7 +12,6 @@ use funk::wal::volume::Volume;
 use super::{
     Group, Part, Replacement, Reply, Request, Rows, Work, digest_of, encode, size, take_rows,
 };
-use crate::lock;
 use crate::mutants::{Mutant, mutated};
 use crate::store::control::SHARD;
 use crate::store::disk::Detail;

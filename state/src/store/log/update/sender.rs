@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use funk::NodeId;
 use funk::internal::extension_state::{Step, Update};
+use funk::internal::lock;
 use funk::runtime::Environment;
 use funk::time::Time;
 
@@ -16,7 +17,6 @@ use super::{
     Group, Part, Replacement, Reply, Request, Rows, Work, digest_of, encode, key_bytes, size,
     take_rows,
 };
-use crate::lock;
 use crate::store::control::SHARD;
 use crate::store::disk::Detail;
 use crate::store::log::LogStore;
