@@ -1,7 +1,7 @@
 //! What the store and the cluster support, and how the stores differ.
 
 use super::Gateway;
-use crate::types::error::{Error, ErrorKind};
+use crate::types::error::Error;
 
 impl Gateway {
     /// Whether reads go to a copy on this node. They are then cheap and need no quorum, but may lag behind other nodes' commits.
@@ -35,17 +35,6 @@ impl Gateway {
         self.node
             .cluster()
             .is_ok_and(|cluster| cluster.is_upgraded())
-    }
-
-    /// Fails unless the cluster [is upgraded](Self::is_upgraded). `what` names the feature, in the plural.
-    pub(crate) fn check_upgraded(&self, what: &str) -> Result<(), Error> {
-        if self.node.cluster()?.is_upgraded() {
-            return Ok(());
-        }
-        Err(Error::new(
-            ErrorKind::Unavailable,
-            format!("{what} are available once all nodes have been upgraded"),
-        ))
     }
 
     /// Fails if a custom store has no rows.
