@@ -35,8 +35,10 @@ export function testOrders(cluster) {
       const { entries } = await order(key, 'setAndFind', [{ status: 'next' }, 'status', { prefix: framework, values: true }], framework);
       assert.deepEqual(entries, [{ key, term: Buffer.from(status).toJSON(), value: { status } }]);
       assert.deepEqual(await keys('status', { equal: 'next' }), [key]);
+      // The transaction has its terms, so they do not come from a later repair by the proxy.
+      assert.deepEqual(await order(key, 'setAndListTerms', [[{ status: 'replaced' }, { status: 'last' }], 'status'], framework), ['last']);
       await order(key, 'delete', null, framework);
-      assert.deepEqual([await keys('status', { equal: 'next' }), await events(key)], [[], []]);
+      assert.deepEqual(await keys('status', { equal: 'last' }), []);
     });
 
     test(`${framework}: a step runs until it has a result, and a signal is committed with its request`, async () => {

@@ -154,6 +154,10 @@ const actions = {
   terms: async (entity, index) => (await entity.terms(index)).map((term) => [...term]),
   send: (entity) => entity.send(processes, entity.key, Flaky()),
   attempt: (entity) => entity.attempt,
+  setAndListTerms(entity, [values, index]) {
+    for (const value of values) entity.set(value);
+    return entity.terms(index).then((terms) => terms.map((term) => Buffer.from(term).toString()));
+  },
   setAndFind(entity, [value, ...query]) {
     entity.set(value);
     return find(query);
