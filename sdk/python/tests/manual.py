@@ -51,6 +51,11 @@ orders = Kind("order", Order, strict_jobs=True)
 stock = Kind("stock", int)
 rooms = Kind("room")
 accounts = Kind("account", Account, version=2, migrate=lambda version, old: {"cents": old["balance"]})
+accounts = Kind(
+    "account", Account, version=2,
+    migrate=lambda version, old: {"cents": old["balance"]},
+    revert=lambda new: {"balance": new["cents"]},
+)
 by_status = orders.index("status", lambda order: [order.status])
 Room = Annotated[AsyncEntity, rooms.keyed_by("name")]
 
