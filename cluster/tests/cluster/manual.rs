@@ -87,6 +87,19 @@ mod entities {
         Ok(())
     }
 
+    fn versions() {
+        use serde_json::json;
+
+        #[derive(Default, Serialize, Deserialize)]
+        struct Account {
+            cents: u64,
+        }
+
+        let accounts = Kind::<Account>::new("account")
+            .version(2, |_, old| Ok(json!({"cents": old["balance"]})))
+            .revert(|new| Ok(json!({"balance": new["cents"]})));
+    }
+
     fn samples(carts: fn() -> Kind<Cart>) -> Outcome {
         let cart = carts().check_sample(1, r#"{"items":["tea"]}"#)?;
         assert_eq!(cart.items, ["tea"]);
