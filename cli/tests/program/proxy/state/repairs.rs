@@ -216,7 +216,18 @@ fn o8a_an_import_refuses_a_key_that_has_changed_since_its_get() {
     let get = ["state", "get", "--connect", &addr, "--", "proxy", key];
     let line = site.scratch.funk(&get).succeeds().to_owned();
     site.proxy.store(key, "2");
-    let hint = format!(r"`funk state get --connect {addr} -- proxy '-a'\''b'`");
+    let hint = format!("`funk --encoded state get --connect {addr} -- proxy -a%27b`");
+    let encoded = [
+        "--encoded",
+        "state",
+        "get",
+        "--connect",
+        &addr,
+        "--",
+        "proxy",
+        "-a%27b",
+    ];
+    assert!(site.scratch.funk(&encoded).succeeds().contains(key));
     site.import(&line)
         .fails(1, &["line 1", "has changed", &hint, "--force"]);
     site.import(&line.repeat(2))
