@@ -199,30 +199,3 @@ fn e36_receipts_are_restored_into_any_number_of_shards() {
         }
     });
 }
-
-#[test]
-fn zz_generate_receipts() {
-    simulate(async {
-        let mut tap = Tap::default();
-        tap.lacks_rows = true;
-        let store = tap.clone();
-        let world = World::with(move || counters().store(store.clone())).await;
-        count(&world, "k", 1..9).await;
-        let shard = shard_of("k");
-        let due = tap.due(&[shard], i64::MAX as u64, 1000).await.unwrap();
-        let mut rows = Vec::new();
-        for key in tap.list(shard, b"", 1000).await.unwrap() {
-            let value = tap.load(&[(shard, key.clone())]).await.unwrap().remove(0);
-            let due_ms = due.iter().find(|one| one.2 == key).map(|one| one.0);
-            rows.push(Change::new(key, value, due_ms));
-        }
-        if std::env::var("FUNK_OLD_ROWS").is_ok() {
-            println!("{rows:?}");
-            std::fs::write(
-                "tests/state/released/single-receipts.rows",
-                postcard::to_extend(&rows, Vec::new()).unwrap(),
-            )
-            .unwrap();
-        }
-    });
-}

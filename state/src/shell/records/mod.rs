@@ -50,8 +50,7 @@ impl Records {
             is_store_full,
             is_memory_exhausted: self.shards.tasks.memory.is_exhausted(),
             replies: self.gateway.reply_budget(is_store_full),
-            has_periods: std::env::var("FUNK_OLD_ROWS").is_err()
-                && self.shards.tasks.memory.has_room_for_receipts(),
+            has_periods: self.shards.tasks.memory.has_room_for_receipts(),
         }
     }
 

@@ -414,18 +414,6 @@ fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {
             let early = job.race("race").signal("early").await?.unwrap();
             Ok(job.set_result(&(late + early.value::<u64>()?)).await?)
         });
-        if std::env::var("FUNK_OLD_ROWS").is_ok() {
-            // GEN
-            world.order().await; // GEN
-            world.signal("early", 1).await; // GEN
-            world.await_wait("late").await; // GEN
-            std::fs::write(
-                "tests/state/released/signal-in-job.backup",
-                world.back_up().await,
-            )
-            .unwrap(); // GEN
-            return; // GEN
-        } // GEN
         let backup = fixture("signal-in-job.backup");
         world.restore(&backup, IfNotEmpty::Fail).await.unwrap();
         assert!(!world.signal("early", 9).await && world.signal("late", 2).await);

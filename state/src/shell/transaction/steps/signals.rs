@@ -81,15 +81,9 @@ impl Steps<'_> {
         if !is_awaited && mutated(Mutant::EarlySignalLost) {
             return Ok(true);
         }
-        if std::env::var("FUNK_OLD_ROWS").is_ok() {
-            // GEN
-            self.put(job, &signal_row(source.name()), signal.value)?; // GEN
-        } else {
-            // GEN
-            let mut mailbox = self.add_unread(job, mailbox, signal, is_awaited)?;
-            self.note_if_late(job, &source, &mut mailbox).await?;
-            self.put_mailbox(job, &mailbox)?;
-        } // GEN
+        let mut mailbox = self.add_unread(job, mailbox, signal, is_awaited)?;
+        self.note_if_late(job, &source, &mut mailbox).await?;
+        self.put_mailbox(job, &mailbox)?;
         self.writer.changes.edits.has_signal = true;
         // The job's present code may wait for more than the code that began the wait.
         let wakes = is_awaited || (is_first && !mutated(Mutant::NewSignalWakesNobody));
