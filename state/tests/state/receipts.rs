@@ -129,7 +129,7 @@ fn e34_receipts_are_found_through_an_upgrade_and_takeovers_in_a_store_without_ro
         let (shard, fence) = (shard_of("k"), Fence::new(Epoch(0), 1));
         tap.open("test", World::SHARDS).await.unwrap();
         tap.claim(&[(shard, fence)]).await.unwrap();
-        let batch = Batch::new(shard, fence.next(), rows);
+        let batch = Batch::new(shard, fence, rows);
         assert_eq!(tap.commit(&[batch]).await.unwrap(), [true]);
         assert_eq!(types().await, [0, 1].into());
         let mut world = World::with(move || counters().store(store.clone())).await;
