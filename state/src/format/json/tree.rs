@@ -41,6 +41,14 @@ pub(super) struct Node<'a> {
     is_edited: bool,
 }
 
+/// The step to a field of an object with this layout.
+pub(super) fn step(layout: Layout, name: &str) -> Step {
+    match layout {
+        Layout::Struct(_) => Step::Field(name.to_owned()),
+        Layout::Map(_) | Layout::Other => Step::Key(name.to_owned()),
+    }
+}
+
 struct FieldsAtDepth(usize);
 
 impl<'a> Visitor<'a> for FieldsAtDepth {
@@ -147,17 +155,17 @@ impl<'a> Node<'a> {
 
     /// The same among the fields that `counts` accepts.
     pub(super) fn find_ignored_if(&self, counts: fn(&Self) -> bool) -> Option<Vec<Step>> {
-        let (rest, step) = match &self.body {
+        let (rest, first) = match &self.body {
             _ if self.is_ignored() => return counts(self).then(Vec::new),
             Body::Leaf => None,
             Body::List(elements) => (0..).zip(elements).find_map(|(index, node)| {
                 Some((node.find_ignored_if(counts)?, Step::Index(index)))
             }),
             Body::Object(fields) => fields.iter().find_map(|(name, node)| {
-                Some((node.find_ignored_if(counts)?, Step::Key(name.clone())))
+                Some((node.find_ignored_if(counts)?, step(self.layout, name)))
             }),
         }?;
-        Some([vec![step], rest].concat())
+        Some([vec![first], rest].concat())
     }
 
     /// Writes the tree, optionally with another text in place of one of its nodes.

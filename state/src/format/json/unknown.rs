@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::lists;
 use super::problem::{Problem, Reason, Step};
 use super::shape::{Layout, mix};
-use super::tree::{Body, Fields, Node, Usage};
+use super::tree::{Body, Fields, Node, Usage, step};
 use crate::mutants::{Mutant, mutated};
 
 /// How much JSON the probes for one state may decode: 64 times the largest state.
@@ -23,13 +23,6 @@ pub(super) struct Finder<'t, 'a> {
     rewrite: Rewrite,
     /// By the names of an object's fields and the name in question, so that a long list takes one probe.
     probed: BTreeMap<u64, bool>,
-}
-
-fn step(layout: Layout, name: &str) -> Step {
-    match layout {
-        Layout::Struct(_) => Step::Field(name.to_owned()),
-        Layout::Map(_) | Layout::Other => Step::Key(name.to_owned()),
-    }
 }
 
 impl<'t, 'a> Finder<'t, 'a> {

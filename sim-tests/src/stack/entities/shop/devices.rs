@@ -21,13 +21,13 @@ macro_rules! release {
     ($($variant:ident)*) => {
         /// Each variant holds its own name.
         #[derive(Debug, Serialize, Deserialize)]
-        pub(super) enum Command { $($variant(String),)* }
+        pub(super) enum Power { $($variant(String),)* }
 
-        impl Message for Command {
+        impl Message for Power {
             type Reply = ();
         }
 
-        impl Command {
+        impl Power {
             fn any() -> Self {
                 let all = [$((Self::$variant as fn(String) -> Self, stringify!($variant)),)*];
                 let (variant, name) = random().pick(&all);
@@ -50,14 +50,14 @@ macro_rules! release {
         }
 
         impl Message for Visit {
-            type Reply = Result<Command, Error>;
+            type Reply = Result<Power, Error>;
         }
 
         impl Message for Stamp {
             type Reply = ();
         }
 
-        impl Message for Pay {
+        impl Message for Charge {
             type Reply = ();
         }
 
@@ -66,12 +66,12 @@ macro_rules! release {
         pub(super) fn add_kinds(shop: &Shop, entities: EntitiesBuilder) -> EntitiesBuilder {
             let [commands, visits, payments, stamps] = [(); 4].map(|()| shop.clone());
             let devices = devices()
-                .on(move |_, command: Command| {
+                .on(move |_, command: Power| {
                     command.check(&commands);
                     async {}
                 })
                 .on(move |device, Visit| visit(visits.clone(), device))
-                .on(move |_, pay: Pay| {
+                .on(move |_, pay: Charge| {
                     let is_whole = pay.has_currency == pay.knows_currency();
                     payments.expect("J5", is_whole, || "a payment has lost its currency".to_owned());
                     async {}
@@ -89,7 +89,7 @@ macro_rules! release {
             let key = vec![random().below(DEVICES.into()) as u8];
             match random().below(3) {
                 0 => {
-                    let done = client.ask(key, Command::any()).deadline(DEADLINE).await;
+                    let done = client.ask(key, Power::any()).deadline(DEADLINE).await;
                     shop.allow(done, ErrorKind::Invalid, "J7");
                 }
                 1 => {
@@ -118,7 +118,7 @@ mod old {
         struct Device { new_visits: u64 }
         struct Part { visits: u64 }
         struct Label { note: Option<String> }
-        struct Pay { has_currency: bool }
+        struct Charge { has_currency: bool }
     }
 
     impl Label {
@@ -127,7 +127,7 @@ mod old {
         }
     }
 
-    impl Pay {
+    impl Charge {
         fn knows_currency(&self) -> bool {
             false
         }
@@ -137,12 +137,12 @@ mod old {
         Kind::new("device")
     }
 
-    async fn visit(_: Shop, mut device: Entity<Device>) -> Result<Command, Error> {
+    async fn visit(_: Shop, mut device: Entity<Device>) -> Result<Power, Error> {
         let mut part = PARTS.get(&device, "part").await?.unwrap_or_default();
         part.visits += 1;
         PARTS.put(&mut device, "part", &part);
-        device.send([0], Pay::default());
-        Ok(Command::any())
+        device.send([0], Charge::default());
+        Ok(Power::any())
     }
 }
 
@@ -155,7 +155,7 @@ mod new {
         struct Device { counted: u64 }
         struct Part { visits: u64, #[serde(default)] new_visits: u64 }
         struct Label { #[serde(alias = "note")] text: Option<String> }
-        struct Pay { has_currency: bool, currency: Option<String> }
+        struct Charge { has_currency: bool, currency: Option<String> }
     }
 
     impl Label {
@@ -164,7 +164,7 @@ mod new {
         }
     }
 
-    impl Pay {
+    impl Charge {
         fn knows_currency(&self) -> bool {
             self.currency.is_some()
         }
@@ -176,7 +176,7 @@ mod new {
             .revert(|new| Ok(json!({"new_visits": new["counted"]})))
     }
 
-    async fn visit(shop: Shop, mut device: Entity<Device>) -> Result<Command, Error> {
+    async fn visit(shop: Shop, mut device: Entity<Device>) -> Result<Power, Error> {
         let mut part = PARTS.get(&device, "part").await?.unwrap_or_default();
         // An owner that is fenced may see a later row.
         shop.expect("J4", part.new_visits >= device.counted, || {
@@ -188,12 +188,12 @@ mod new {
         device.counted += 1;
         (part.visits, part.new_visits) = (part.visits + 1, device.counted);
         PARTS.put(&mut device, "part", &part);
-        let pay = Pay {
+        let pay = Charge {
             has_currency: true,
             currency: Some("EUR".to_owned()),
         };
         device.send([0], pay);
-        Ok(Command::any())
+        Ok(Power::any())
     }
 }
 

@@ -287,7 +287,7 @@ fn j5_a_message_is_not_read_without_a_field_that_has_a_value() {
     let read = |json: &str| decode_message::<Pay>(json.as_bytes());
     assert!(read(r#"{"items":[{"cents":1,"currency":null}]}"#).is_ok());
     let foreign = read(r#"{"note":null,"items":[{"cents":1,"currency":"EUR"}]}"#);
-    fails(foreign, "$.items[0].*", Reason::UnknownInMessage);
+    fails(foreign, "$.items[0].currency", Reason::UnknownInMessage);
 }
 
 #[test]
