@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use funk::versions::{NEWEST, OLDEST, VersionRange};
 use funk::wal::files::Files;
 use funk::wal::sim_disk::SimDisk;
+use funk::wal::volume::PARTIAL_MARK;
 use funk_state::internal::rewrite_in_format_1;
 
-use crate::conditions::await_reason;
 use crate::counter::{ms, sleep};
 use crate::disk::{add_to_all, assert_all, follower};
 use crate::world::{World, counters, simulate, until};
 
-/// Those of release 0.1.2, whose file has format 1.
+/// The version of release 0.1.2, whose file has format 1.
 const OLD: VersionRange = VersionRange {
-    oldest: 1,
+    oldest: 6,
     newest: 6,
 };
 
@@ -27,14 +27,26 @@ async fn old_cluster() -> World {
     let mut world = World::new(|_| Some(counters()));
     install(&mut world, OLD);
     world.start_all().await;
-    add_to_all(&world).await;
+    add_through(&mut world, 1).await;
     world
 }
 
+/// The world's own client is too new for an old cluster.
+async fn add_through(world: &mut World, n: u16) {
+    let node = world.nodes[&n].cluster.clone();
+    let client = std::mem::replace(&mut world.client, node.into());
+    add_to_all(world).await;
+    world.client = client;
+}
+
+/// Without the zeros at their ends, which each start cuts off the log.
 fn files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
-    let names = disk.list().unwrap().into_iter();
-    let file = |name: String| (name.clone(), disk.look(&name).unwrap());
-    names.map(file).collect()
+    let file = |name: String| {
+        let mut bytes = disk.look(&name).unwrap();
+        while bytes.pop_if(|byte| *byte == 0).is_some() {}
+        (name, bytes)
+    };
+    disk.list().unwrap().into_iter().map(file).collect()
 }
 
 #[test]
@@ -46,7 +58,7 @@ fn an_old_cluster_starts_although_its_quorum_needs_a_voter_that_lags() {
         cluster.drain(cluster.node_id()).await.unwrap();
         world.stop(lagging).await;
         let current = lagging % 3 + 1;
-        add_to_all(&world).await;
+        add_through(&mut world, current).await;
         for _ in 0..500 {
             let cluster = &world.nodes[&current].cluster;
             cluster.propose(bytes::Bytes::new()).await.unwrap();
@@ -61,7 +73,7 @@ fn an_old_cluster_starts_although_its_quorum_needs_a_voter_that_lags() {
             rewrite_in_format_1(&world.disks[&n]).unwrap();
             world.start(n).await;
         }
-        await_reason(&world, lagging, "store-transfer").await;
+        until(async || world.disks[&lagging].look(PARTIAL_MARK).is_some()).await;
         until(async || world.nodes[&lagging].cluster.cluster_version() >= OLDEST).await;
         until(async || world.try_run("ready", &[]).await.is_ok()).await;
         assert_all(&world, 2).await;
