@@ -113,6 +113,8 @@ fn v3_a_node_serves_no_entities_in_a_cluster_whose_version_it_does_not_speak() {
 fn v4_a_node_leaves_old_data_unchanged_while_old_nodes_run() {
     simulate(async {
         let mut world = old_cluster().await;
+        // A start would remove an unfinished snapshot.
+        sleep(2_000).await;
         world.stop(3).await;
         let disk = world.disks[&3].clone();
         rewrite_in_format_1(&disk).unwrap();
