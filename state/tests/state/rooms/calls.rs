@@ -252,6 +252,7 @@ fn e42_a_kept_job_calls_once_after_a_restore_and_only_its_unfinished_step_keeps_
         old.await_no_receipts("early").await;
         sleep(30_000).await;
         let (file, mut world) = (old.back_up().await, old.beside());
+        world.entities = Box::new(move |_| Some(kinds()));
         world.restart().await;
         world.restore(&file, IfNotEmpty::Replace).await.unwrap();
         world
