@@ -108,6 +108,11 @@ fn the_address_carries_http2_events_and_websockets() {
         return;
     };
     let dev = project.start(&["--nodes", "1", "--access-log", "-"], SERVER);
+    // A stream of an empty key would end with the first entry.
+    dev.post(
+        "/batch/ann",
+        r#"[{"method": "POST", "path": "/logs/events", "text": "first"}]"#,
+    );
     let events = send_raw(&dev.address, "GET /follow/ann HTTP/1.1\r\nhost: a\r\n\r\n");
     let mut events = BufReader::new(events).lines().map(Result::unwrap);
     assert_eq!(events.next().unwrap(), "HTTP/1.1 200 OK");

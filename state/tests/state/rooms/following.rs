@@ -37,6 +37,11 @@ fn serve(world: &World) -> Sharded {
     services[usize::from(world.owner("a") % 3)].clone()
 }
 
+/// Unlike a client outside the cluster, it learns whether an entity exists or was deleted.
+fn node_client(world: &World) -> funk_state::EntityClient {
+    world.nodes[&1].cluster.clone().into()
+}
+
 /// `None` if the subscription is quiet.
 async fn next_post(posts: &mut Subscription<u64>) -> Option<Result<u64, ErrorKind>> {
     let post = tokio::time::timeout(Duration::from_secs(3), posts.next()).await;
@@ -132,12 +137,13 @@ fn e24_a_stream_ends_with_its_entity() {
 fn e24_a_reader_of_an_empty_key_is_authorised_again_for_its_entity() {
     on_both_stores(async |world| {
         let mut browser = Browser::open(&serve(&world), "/a/live").await;
-        let tail = || world.client.tail("room", "a", &POSTS, Start::First);
+        let client = node_client(&world);
+        let tail = || client.tail("room", "a", &POSTS, Start::First);
         let mut readers = [
             tail(),
             tail().recheck(|| std::future::ready(false)),
             tail().recheck(|| std::future::ready(true)),
-            world.client.subscribe("room", "a", &POSTS, Start::First),
+            client.subscribe("room", "a", &POSTS, Start::First),
         ];
         for reader in &mut readers {
             assert_eq!(next_post(reader).await, None);
@@ -160,7 +166,7 @@ fn e24_a_subscription_ends_with_its_entity() {
             world.change("a", async |mut room| room.delete()).await;
             world.change("a", async |mut room| room.value = 1).await;
             world.post("a", 0..has_log.into()).await;
-            let mut posts = world.client.subscribe("room", "a", &POSTS, Start::First);
+            let mut posts = node_client(&world).subscribe("room", "a", &POSTS, Start::First);
             assert_eq!(next_post(&mut posts).await, has_log.then_some(Ok(0)));
             world.change("a", async |mut room| room.delete()).await;
             world.post("a", 5..6).await;

@@ -181,6 +181,7 @@ fn e18_server_sent_events_stay_open_and_never_get_a_503() {
         };
         let services: Vec<_> = world.nodes.values().map(serve).collect();
         let service = &services[usize::from(world.owner("a") % 3)];
+        world.change("a", async |mut room| room.value = 1).await;
         let (_, _, mut events) = open(service, "/a", "").await;
         world
             .change("a", async |mut room| {

@@ -115,8 +115,5 @@ fn e24_no_cursor_passes_to_the_next_entity_of_its_key() {
             json!([[0], false, false])
         );
         assert_eq!(wait(&after, &new)["gap"], true);
-        send_to("GET", &after, "", b"")
-            .read()
-            .is(200, r#""index":0"#);
     }
 }
