@@ -111,7 +111,7 @@ function draw_cards() {
     card.worker = node.worker ?? 0;
     const role = node.role === 'unknown' ? 'not a member' : node.role;
     text(card.role, node.version === null ? role : `${role} · ${node.version.slice(0, 12)}`);
-    text(card.said, node.tone === 'good' ? `${node.shards} shards` : node.condition);
+    text(card.said, node.condition.replace(/^serves/, `${node.shards} shards`));
     const load = node.is_silent ? null : rate('served', [node]);
     text(card.load, load === null ? '' : `${rounded(load)}/s`);
     card.root.classList.toggle('gone', node.is_silent);

@@ -25,8 +25,14 @@ pub(super) fn open(url: &str) -> Result<Archive, Failure> {
 
 /// The library does not know the URL, so the commands in its errors have a placeholder.
 pub(super) fn name_in(mut failure: Failure, url: &str) -> Failure {
-    let named = crate::hints::command(&["state", "archive", url], &[]) + " --";
-    failure.message = failure.message.replace("funk state archive URL --", &named);
+    for words in [
+        &["state", "archive"][..],
+        &["state", "restore", "--archive"],
+    ] {
+        let placeholder = format!("funk {} URL --", words.join(" "));
+        let named = crate::hints::command(&[words, &[url]].concat(), &[]) + " --";
+        failure.message = failure.message.replace(&placeholder, &named);
+    }
     failure
 }
 
