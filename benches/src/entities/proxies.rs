@@ -252,11 +252,13 @@ pub(super) async fn subscribers(bench: &Bench, count: u64) -> Result<Vec<String>
     setrlimit(Resource::Nofile, files)?;
     let (folder, app) = (Folder::new("subscribers")?, free_addresses(1)[0]);
     let room = r#"location /ready { return 204; }
-        location /events { add_header funk-follow posts; add_header funk-follow-max-age 3600; return 200; }
+        location /events { add_header funk-follow posts; add_header funk-follow-last 0; add_header funk-follow-max-age 3600; return 200; }
         location /posts { add_header funk-changes '[{"method":"POST","path":"/logs/posts","text":"!"}]'; return 204; }"#;
     let _program = nginx(&folder, app, app, room).await?;
     let proxies = Servers::proxies(bench, &folder, &[app; 3], "url").await?;
     let post = async || proxies.send(0, Method::POST, "/posts/room").await;
+    // A stream of an empty key would end with the first post.
+    post().await?;
     let (before, mut streams, mut times) = (proxies.megabytes()?, Vec::new(), Vec::new());
     for lane in 0..count {
         streams.push(proxies.send(lane, Method::GET, "/events/room").await?);

@@ -175,6 +175,15 @@ fn await_all(route: &str) {
 fn order_through_faults(store: &str) {
     let (mut nodes, mut customer) = (nodes("orders", store), Customer::default());
     (1..=3).for_each(|n| nodes.start(n));
+    await_all("couriers");
+    // This stream ends when the first parcel creates the courier (rule E24).
+    let vacant = customer.follow(1).0;
+    customer.order(1);
+    assert!(
+        vacant
+            .lines()
+            .all(|line| !line.unwrap().starts_with("data"))
+    );
     for signal in [Signal::KILL, Signal::STOP] {
         await_all("couriers");
         let victim = customer.follow(1).1;
