@@ -131,7 +131,7 @@ impl Caller {
     async fn check_further(&self, recorded: FurtherBinding) -> Result<(), Error> {
         if self.further_binding().other_headers != recorded.other_headers {
             return Err(withheld(
-                "that request had other headers, which may name another caller \
+                "that request had other credentials; nearly all headers count as such \
                  (if one changes in each retry, list those that name callers in `credential_headers` or --credential-headers)",
             ));
         }
