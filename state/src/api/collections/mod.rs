@@ -28,6 +28,7 @@ pub trait Writable: access::Write {}
 
 type Migrate = fn(u32, Value) -> Result<Value, BoxError>;
 type Revert = fn(Value) -> Result<Value, BoxError>;
+type ReadRow<T> = fn(Versions<'_>, &State) -> Result<(T, bool), Error>;
 
 /// How the values of a collection are stored.
 pub(crate) struct Codec<T> {
@@ -37,7 +38,7 @@ pub(crate) struct Codec<T> {
     /// Also gets the row that the value replaces, if `read` has asked for that.
     write: fn(Versions<'_>, &T, Option<&State>) -> Result<State, Error>,
     /// Also returns whether a write can do without the stored row.
-    read: fn(Versions<'_>, &State) -> Result<(T, bool), Error>,
+    read: ReadRow<T>,
 }
 
 impl<T> Clone for Codec<T> {
