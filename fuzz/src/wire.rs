@@ -37,10 +37,10 @@ pub fn datagram(bytes: &[u8]) {
     }) else {
         return;
     };
-    // In the version it came in: later ones say more.
-    let again = encode_datagram(&message, bytes[1]);
-    // Integers have longer spellings too: written again, a message never grows.
-    assert!(again.len() <= bytes.len() && again.len() <= MAX_DATAGRAM_BYTES);
+    let again = encode_datagram(&message, funk::versions::NEWEST);
+    // Integers have longer spellings too, so a message grows only by the duration that the first version lacks.
+    let duration_bytes = 8 * usize::from(bytes[1] == funk::versions::FIRST);
+    assert!(again.len() <= bytes.len() + duration_bytes && again.len() <= MAX_DATAGRAM_BYTES);
     assert_eq!(
         decode_datagram(&again, funk::versions::VersionRange::SPOKEN),
         Ok(message)

@@ -301,7 +301,7 @@ mod tests {
                 let addr = to.addr;
                 let kind = crate::transport::PeerKind::Node;
                 let peer = Peer {
-                    version: crate::types::versions::FIRST,
+                    version: 9,
                     instance,
                     kind,
                     addr,
@@ -359,7 +359,7 @@ mod tests {
         let server = async {
             let mut request = Vec::new();
             theirs.recv.read_to_end(&mut request).await.unwrap();
-            assert_eq!(request, b"\x02\x01\x02\0\0\0hi");
+            assert_eq!(request, b"\x02\x09\x02\0\0\0hi");
             theirs.send.write_all(b"\x01\0\0\0!").await.unwrap();
         };
         let (response, ()) = tokio::join!(call(&rpc, b"hi"), server);

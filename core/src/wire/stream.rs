@@ -232,24 +232,24 @@ pub(super) mod tests {
             StreamKind::Distances,
         ];
         for (byte, kind) in (1..).zip(kinds) {
-            assert_eq!(accept_bytes(&[byte, 1]).await, Ok(kind));
-            assert_eq!(header(kind, 1), [byte, 1]);
+            assert_eq!(accept_bytes(&[byte, 9]).await, Ok(kind));
+            assert_eq!(header(kind, 9), [byte, 9]);
         }
     }
 
     #[tokio::test]
     async fn each_wrong_head_has_its_error() {
         assert_eq!(
-            accept_bytes(&[0, 1]).await,
+            accept_bytes(&[0, 9]).await,
             Err(AcceptError::UnknownKind(0))
         );
         assert_eq!(
-            accept_bytes(&[99, 1]).await,
+            accept_bytes(&[99, 9]).await,
             Err(AcceptError::UnknownKind(99))
         );
         assert_eq!(
-            accept_bytes(&[1, 9]).await,
-            Err(AcceptError::UnknownVersion(9))
+            accept_bytes(&[1, 7]).await,
+            Err(AcceptError::UnknownVersion(7))
         );
         assert_eq!(accept_bytes(&[1]).await, Err(AcceptError::CutOff));
         assert_eq!(accept_bytes(&[]).await, Err(AcceptError::CutOff));

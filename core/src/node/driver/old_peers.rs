@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::api::builder::StartError;
 use crate::raft::Stores;
 use crate::runtime::Environment;
 use crate::testing::mutants::{Mutant, mutated};
@@ -25,7 +24,7 @@ pub(super) async fn check(
     rpc: &Rpc,
     stores: &Stores,
     settings: &Settings,
-) -> Result<(), StartError> {
+) -> Result<(), String> {
     let version = stores.cluster_version().await;
     let Some(version) = version.filter(|version| *version < settings.versions.oldest) else {
         return Ok(());
@@ -38,12 +37,12 @@ pub(super) async fn check(
         is_too_old(&connected.await?.err()?).then_some(addr)
     });
     match join_all(probes).await.into_iter().flatten().next() {
-        Some(addr) if !mutated(Mutant::StartsBesideOldNode) => Err(StartError::Raft(format!(
+        Some(addr) if !mutated(Mutant::StartsBesideOldNode) => Err(format!(
             "the cluster has protocol version {version}, and the node at {addr} is too old for this release, which speaks {}. \
-             The data directory is unchanged. To upgrade, {}",
+             No data was changed. To upgrade, {}",
             settings.versions,
             ways_to_upgrade()
-        ))),
+        )),
         _ => Ok(()),
     }
 }

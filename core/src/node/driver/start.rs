@@ -102,7 +102,7 @@ async fn start_node(
     if let Err(error) = super::old_peers::check(&environment, &rpc, &stores, &settings).await {
         transport.close().await;
         storage.close(&environment).await;
-        return Err(error);
+        return Err(StartError::Raft(error));
     }
     storage.record_incarnation(&environment, boot).await;
     let config = EngineConfig {
