@@ -22,12 +22,6 @@ const SHARDS: usize = 64;
 const ENTITIES: usize = 4;
 
 impl Indexes {
-    pub(super) fn want_audit(&self, id: &IndexId) {
-        if !id.is_listing() && lock(&self.queried).insert(id.clone()) {
-            self.has_audits.notify_one();
-        }
-    }
-
     /// The node's task. It sleeps while nobody queries.
     pub(super) async fn audit_indexes(&self) {
         // Where the next audit of each kind begins.

@@ -56,6 +56,12 @@ impl Indexes {
         Ok(answer)
     }
 
+    fn want_audit(&self, id: &IndexId) {
+        if !id.is_listing() && lock(&self.queried).insert(id.clone()) {
+            self.has_audits.notify_one();
+        }
+    }
+
     /// Sends a query's request to the store when it is its turn. The wait does not count against the store's health.
     pub(super) async fn read_in_turn<'a, T>(
         &'a self,
