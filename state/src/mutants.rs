@@ -409,6 +409,8 @@ funk::declare_mutants! {
     ReorderedCallRefused = "reordered-call-refused",
     /// A request without a key is no cause of its calls (rule E28).
     RouteCallsAgain = "route-calls-again",
+    /// The reply of a request's call is replayed for another caller's request (rule E28).
+    CallReplaysToAnyCaller = "call-replays-to-any-caller",
     /// A recorded response is bound only to three well-known headers (rule E13).
     ReplayIgnoresOtherHeaders = "replay-ignores-other-headers",
     /// A long body is known by its length alone (rule E13).

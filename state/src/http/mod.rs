@@ -247,6 +247,10 @@ async fn serve(
     let caller = matches!(identity, Identity::IdempotencyKey(..))
         .then(|| Caller::new(&shared.credentials, &parts.headers).of(&identity, body_hash));
     let caller = caller.as_ref();
+    let identity = match caller {
+        Some(caller) => caller.bind(identity),
+        None => identity,
+    };
     if let Some(upload) = upload {
         parts.extensions.insert(upload);
     }

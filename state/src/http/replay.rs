@@ -67,6 +67,13 @@ impl Caller {
         self
     }
 
+    /// Makes the calls of the request with this identity belong to this caller (rule E28).
+    pub(crate) fn bind(&self, identity: Identity) -> Identity {
+        let digest = self.fingerprint();
+        let short = *digest.first_chunk().expect("a digest has 32 bytes");
+        identity.with_caller(u64::from_be_bytes(short))
+    }
+
     /// Equal for the requests of one caller with one idempotency key.
     pub(super) fn fingerprint(&self) -> [u8; 32] {
         let others = self.credentials.others(&self.headers);

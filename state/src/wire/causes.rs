@@ -32,6 +32,8 @@ pub struct Cause {
     /// What the keys are derived from. It differs from `digest` only if callers can share a cause.
     key_digest: u128,
     work: Option<Work>,
+    /// See [`Provenance::caller`].
+    caller: Option<u64>,
     /// Whether all nodes can read a [`Provenance`].
     is_upgraded: bool,
     calls: Mutex<Calls>,
@@ -56,12 +58,14 @@ struct Numbers {
 }
 
 /// What a call tells its target about its cause, from protocol version 9 on. Encoded by position.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Provenance {
     /// The idempotency key of its ordinal (rule E43). A call with a key of its own has none.
     pub(crate) ordinal: Option<Bytes>,
     /// Its receipt lasts while this can run again (rule E42).
     pub(crate) work: Option<Work>,
+    /// A digest of the credentials of the HTTP request that has caused it (rule E28).
+    pub(crate) caller: Option<u64>,
 }
 
 #[cfg(feature = "http")]
@@ -93,6 +97,7 @@ impl Cause {
             digest,
             key_digest: digest,
             work,
+            caller: None,
             is_upgraded,
             calls: Mutex::default(),
         }
@@ -104,14 +109,16 @@ impl Cause {
         identity: &Identity,
         is_upgraded: bool,
     ) -> Option<Arc<Self>> {
-        let (identity, work) = match identity.clone() {
+        let (identity, provenance) = match identity.clone() {
             Identity::None => return None,
             Identity::Caused(name, fingerprint, provenance) => {
-                (Identity::IdempotencyKey(name, fingerprint), provenance.work)
+                (Identity::IdempotencyKey(name, fingerprint), *provenance)
             }
-            identity => (identity, None),
+            identity => (identity, Provenance::default()),
         };
-        Some(Self::new(&("request", key, identity), work, is_upgraded).into())
+        let mut cause = Self::new(&("request", key, identity), provenance.work, is_upgraded);
+        cause.caller = provenance.caller;
+        Some(cause.into())
     }
 
     /// A request without a key. Another `caller` gets other keys but the same ordinals, so its calls are refused.
@@ -162,8 +169,14 @@ impl Cause {
         let ordinal = ordinal.filter(|_| !mutated(Mutant::DifferingCallRuns));
         let work = self.work.clone();
         let work = work.filter(|_| !mutated(Mutant::ReceiptExpiresBeforeCause));
-        (self.is_upgraded && (ordinal.is_some() || work.is_some()))
-            .then_some(Provenance { ordinal, work })
+        // Callers may share a key that the program has chosen.
+        let is_bound = ordinal.is_some() && !mutated(Mutant::CallReplaysToAnyCaller);
+        let caller = self.caller.filter(|_| is_bound);
+        (self.is_upgraded && (ordinal.is_some() || work.is_some())).then_some(Provenance {
+            ordinal,
+            work,
+            caller,
+        })
     }
 
     /// Names the next call. `handler` is the target's kind, or the message's type if that selects the kind.
@@ -216,6 +229,13 @@ pub(crate) fn refusal(occupant: &[u8]) -> Error {
          The retry of a request must also have the same headers and body. The earlier call was {}",
         String::from_utf8_lossy(occupant)
     );
+    Error::new(ErrorKind::KeyReused, message)
+}
+
+/// The error of a call that has taken effect for another caller (rule E28).
+pub(crate) fn other_caller() -> Error {
+    let message = "this call has taken effect for a request with the same idempotency key but other credentials, \
+         so it was not made; the retry of a request must have the same headers";
     Error::new(ErrorKind::KeyReused, message)
 }
 
@@ -299,6 +319,21 @@ impl Identity {
             Some(provenance) => Self::Caused(key, fingerprint, Box::new(provenance)),
             None => Self::IdempotencyKey(key, fingerprint),
         }
+    }
+
+    /// Adds the digest of an HTTP request's credentials. A call with a derived key keeps that of its cause.
+    #[cfg(feature = "http")]
+    pub(crate) fn with_caller(self, caller: u64) -> Self {
+        if self.is_derived() {
+            return self;
+        }
+        let (key, fingerprint, mut provenance) = match self {
+            Self::Caused(key, fingerprint, provenance) => (key, fingerprint, provenance),
+            Self::IdempotencyKey(key, fingerprint) => (key, fingerprint, Box::default()),
+            other => return other,
+        };
+        provenance.caller = Some(caller);
+        Self::Caused(key, fingerprint, provenance)
     }
 
     pub(crate) fn idempotency_key(&self) -> Option<&Bytes> {

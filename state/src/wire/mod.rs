@@ -45,7 +45,7 @@ pub(crate) enum Identity {
     None,
     Call(CallId),
     IdempotencyKey(Bytes, Fingerprint),
-    /// The same for a call from a handler. Since protocol version 9.
+    /// The same for a call from a handler, since protocol version 9. On its owner, an HTTP request also has its caller here.
     Caused(Bytes, Fingerprint, Box<causes::Provenance>),
 }
 
@@ -54,8 +54,14 @@ impl Identity {
         match self {
             Self::None => None,
             Self::Call(call) => Some(Subject::Call(*call)),
-            Self::IdempotencyKey(_, fingerprint) | Self::Caused(_, fingerprint, _) => {
-                Some(Subject::Request(*fingerprint))
+            Self::IdempotencyKey(_, fingerprint) => Some(Subject::Request(*fingerprint)),
+            Self::Caused(_, fingerprint, provenance) => {
+                // The receipt of a call with a derived key belongs to one caller (rule E28).
+                let caller = provenance.caller.filter(|_| self.is_derived());
+                Some(Subject::Request(Fingerprint {
+                    head: fingerprint.head ^ caller.unwrap_or(0),
+                    body: fingerprint.body,
+                }))
             }
         }
     }

@@ -446,6 +446,26 @@ fn e28_a_retry_with_an_idempotency_key_does_not_repeat_a_nested_call() {
 }
 
 #[test]
+fn e28_the_reply_of_a_call_is_replayed_only_for_the_caller_of_its_request() {
+    async fn charge(counter: Entity<Counter>) -> Result<StatusCode, funk_state::Error> {
+        counter.ask("other", Run(vec![Step::Add])).await?.unwrap();
+        Ok(StatusCode::CONFLICT)
+    }
+    simulate(async {
+        let world = World::with(counters).await;
+        let node = &world.nodes[&world.owner("k")];
+        let routes = Router::new().route("/{key}/charge", any(charge));
+        let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
+        let service = node.entities.behind(layer, routes);
+        for (user, status) in [("ann", 409), ("bob", 422), ("ann", 409)] {
+            let headers = [("idempotency-key", "1"), ("x-user", user)];
+            assert_eq!(post(&service, "/k/charge", &headers, "").await.0, status);
+            assert_eq!(world.get("other").await.value, 1);
+        }
+    });
+}
+
+#[test]
 fn e1_requests_through_all_nodes_take_turns_and_read_current_state() {
     simulate(async {
         let (world, _) = World::tapped().await;

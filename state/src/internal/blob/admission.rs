@@ -45,6 +45,7 @@ impl IdempotencyKey {
     ) -> Option<Self> {
         let identity = idempotency_key(parts, body, upload)?;
         let caller = Caller::new(&entities.http.credentials, &parts.headers);
+        let identity = caller.bind(identity);
         Some(Self {
             caller: Some(caller.of(&identity, body_hash)),
             identity,

@@ -1,4 +1,4 @@
-//! Locks the records of a request's receipt, unless the request has taken effect before (rules E6 and E43).
+//! Locks the records of a request's receipt, unless the request has taken effect before (rules E6, E28 and E43).
 
 use bytes::Bytes;
 use funk::OwnedShard;
@@ -8,10 +8,10 @@ use super::locking::{Held, Outcome};
 use crate::engine::receipts::lasting::{CallCause, ORDINAL};
 use crate::engine::{Access, Reset};
 use crate::format::causes::{MAX_WORK_BYTES, Work};
-use crate::format::record::RecordKey;
-use crate::types::error::Error;
+use crate::format::record::{RecordKey, Subject};
+use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::wire::causes::refusal;
+use crate::wire::causes::{other_caller, refusal};
 use crate::wire::{Identity, encode};
 
 /// Keeps a request's duplicates waiting, and says where its receipt goes.
@@ -46,6 +46,10 @@ impl ReceiptLocks {
     }
 }
 
+fn is_reused(error: &Error) -> bool {
+    error.kind() == ErrorKind::KeyReused
+}
+
 impl Records {
     /// `record` is the one for the request's own receipt. Cancel safe.
     pub(crate) async fn lock_receipt(
@@ -56,8 +60,20 @@ impl Records {
         identity: &Identity,
     ) -> Result<Outcome<ReceiptLocks>, Error> {
         loop {
-            let own = self.hold_once(owned, record, Access::Lock, identity.subject());
-            let mut locks = match own.await? {
+            let subject = identity.subject();
+            let mut own = self.hold_once(owned, record, Access::Lock, subject).await;
+            // A receipt from before protocol version 9 names no caller.
+            if let Identity::Caused(_, fingerprint, _) = identity
+                && identity.is_derived()
+                && own.as_ref().is_err_and(is_reused)
+            {
+                let subject = Some(Subject::Request(*fingerprint));
+                own = Box::pin(self.hold_once(owned, record, Access::Lock, subject)).await;
+                if own.as_ref().is_err_and(is_reused) {
+                    return Err(other_caller());
+                }
+            }
+            let mut locks = match own? {
                 Outcome::New(held) => ReceiptLocks::from(held),
                 Outcome::Replayed(recorded) => return Ok(Outcome::Replayed(recorded)),
             };

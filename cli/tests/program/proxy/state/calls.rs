@@ -130,6 +130,40 @@ fn e28_a_call_that_reads_or_fails_runs_again_and_its_own_status_is_marked() {
 }
 
 #[test]
+fn e28_the_reply_of_a_call_is_replayed_only_for_the_caller_of_its_request() {
+    let scratch = Scratch::new("state-calls-callers");
+    let proxy = with_carts(&scratch);
+    let run_as = |user: &str, calls: &dyn Fn(&Handler)| {
+        let headers = format!("{KEY}X-User: {user}\r\n");
+        let (mut client, mut caller) = proxy.call("POST /carts/ann", &headers);
+        calls(&caller);
+        caller.respond(409, "");
+        client.read().is(409, "");
+    };
+    run_as("ann", &|caller: &Handler| {
+        takes_effect(&proxy, call(caller, "w", "", "pay"), "paid");
+
+        // A receipt that names no caller, as an earlier release has stored it.
+        let mut failing = call(caller, "w", "", "old");
+        let mut callee = proxy.next("POST /.funk");
+        let key = callee.request.header("idempotency-key").unwrap();
+        let headers = format!("Idempotency-Key: {key}\r\n");
+        callee.respond(500, "x");
+        failing.read().is(500, "x");
+        let url = caller.url("/call?kind=wallet&key=w");
+        takes_effect(&proxy, send_to("POST", &url, &headers, b"old"), "earlier");
+    });
+    run_as("bob", &|caller: &Handler| {
+        let mut refused = call(caller, "w", "", "pay");
+        refused.read().is(422, "other credentials");
+    });
+    run_as("ann", &|caller: &Handler| {
+        call(caller, "w", "", "pay").read().is(200, "paid");
+        call(caller, "w", "", "old").read().is(200, "earlier");
+    });
+}
+
+#[test]
 fn e28_a_route_without_a_key_calls_once_for_its_idempotency_key_and_its_caller() {
     let scratch = Scratch::new("state-calls-route");
     let file = scratch.join("url");
