@@ -103,14 +103,13 @@ export class MapReader<T> extends Collection<T, Rows> {
 
 /** An ordered map of an entity. Its reads return copies. If you change one, pass it to `put`, or the commit fails. */
 export class DurableMap<T> extends MapReader<T> {
-  /** Adds or replaces a row. */
+  /** Adds or replaces a row. If you change the value afterwards, put it again, or the commit fails. */
   put(item: string, value: T): void {
-    const { copies } = this.session;
     const [path, encoded] = [this.pathOf(item), this.encode(value)];
-    const previous = copies.storedAt(path);
+    const previous = this.session.copies.storedAt(path);
     const stored = previous === undefined ? encoded : keepUnknownFields(this.codec, previous, value, encoded);
     this.session.write('PUT', path, stored);
-    copies.noteWrite(path, stored, value);
+    this.session.noteWrite(path, stored, value, this.codec);
   }
 
   /** Deletes a row, if it exists. */

@@ -1,10 +1,11 @@
-// The values and rows that a session has handed out. Each is a copy, so a change in place would be lost. The commit fails instead.
+// The values and rows that a session has handed out or stored. The store has its own copy, so a change in place would be lost. The commit fails instead.
 // Storing the change would be worse: a program that removes a secret from its copy, for a response, would erase it.
 import { json, type Codec } from './codecs.js';
 import { isObject } from './paths.js';
 import { isSame, type Stored } from './protocol.js';
 import { isEqual } from './readback.js';
 import type { Transaction } from './transaction.js';
+import { splitVersion } from './versions.js';
 
 /** From this number on, a commit forgets the unchanged copies. A job may read without end. */
 const MAX_COPIES = 4096;
@@ -37,21 +38,33 @@ function hasChanged(value: object, { codec, original }: Copy): boolean {
 
 export class Copies {
   readonly #copies = new Map<object, Copy>();
-  /** For each path that has been read: what it stores, and its copies. */
+  /** For each path that has been read or written: what it stores, and its copies. */
   readonly #paths = new Map<string, { stored: Stored; values: object[] }>();
 
-  /** What a path stores, if the session has read it. */
+  /** What a path stores, if the session has read or written it. */
   storedAt(path: string): Stored | undefined {
     return this.#paths.get(path)?.stored;
   }
 
   add<T>(transaction: Transaction, path: string, stored: Stored, value: T, codec: Codec<T>): T {
-    if (!isObject(value)) return value;
+    if (isObject(value)) this.#watch(value, stored, { path, transaction, codec, original: encode(codec, value) });
+    return value;
+  }
+
+  /** Watches an object that the program has made and stored. Call it after `noteWrite`. */
+  addWritten<T>(transaction: Transaction, path: string, stored: Stored, value: T, codec: Codec<T>, mayBeReverted: boolean): void {
+    if (!isObject(value) || this.#copies.has(value)) return;
+    // Most writes need no second encoding.
+    const isPlain = codec === json && typeof stored === 'string' && !mayBeReverted && !splitVersion(stored);
+    this.#watch(value, stored, { path, transaction, codec, original: isPlain ? stored : encode(codec, value) });
+  }
+
+  #watch(value: object, stored: Stored, copy: Copy): void {
+    const { path } = copy;
     const values = this.#paths.get(path)?.values ?? [];
     values.push(value);
     this.#paths.set(path, { stored, values });
-    this.#copies.set(value, { path, transaction, codec, original: encode(codec, value) });
-    return value;
+    this.#copies.set(value, copy);
   }
 
   /** A write takes the place of the other copies of its path, because it may have their changes, as in `{ ...copy }`. */

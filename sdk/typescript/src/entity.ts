@@ -150,13 +150,13 @@ export class Entity<T = unknown> {
     return this.#session.withValue((stored) => (stored === null ? undefined : this.#session.handOut('', stored, this.#decode(stored) as T, this.#codec.plain)));
   }
 
-  /** Replaces the value. Throws a `TypeError` if its codec cannot store it. */
+  /** Replaces the value. Throws a `TypeError` if its codec cannot store it. If you change it afterwards, set it again, or the commit fails. */
   set(value: T): void {
     const [session, codec] = [this.#session, this.#codec];
     const previous = session.copies.storedAt('');
-    if (!codec.needsPrevious) return void this.#store(value, codec.encode(value, previous));
     const encoded = codec.encode(value, previous);
-    session.copies.noteWrite('', encoded, value);
+    session.noteWrite('', encoded, value, codec.plain, codec.needsPrevious);
+    if (!codec.needsPrevious) return void session.setValue(encoded);
     // From its bytes, because the program may change the value before the stored one has been read.
     const replacing = session.replaceValue((stored) => codec.encode(codec.decode(encoded), stored));
     if (replacing) void logIfIgnored(replacing);

@@ -222,6 +222,12 @@ export class Session {
     return this.copies.add(this.#caller, path, stored, value, codec);
   }
 
+  /** Notes a `set` or a `put`. A later change of its value must be stored too. */
+  noteWrite<T>(path: string, stored: Stored, value: T, codec: Codec<T>, mayBeReverted = false): void {
+    this.copies.noteWrite(path, stored, value);
+    this.copies.addWritten(this.#caller, path, stored, value, codec, mayBeReverted);
+  }
+
   /** Sets a value whose encoding depends on the stored one. If that has to be read first, the result says when it is set. */
   replaceValue(encode: (stored: Stored | null) => Stored): Promise<void> | undefined {
     const transaction = this.#writeTarget();

@@ -56,11 +56,15 @@ function release(name) {
     /** Changes the value or a row in place, and then does what `then` names. */
     async change(profile, [what, then]) {
       const rows = profile.map('rows', Profile);
-      const reads = { value: () => profile.get(), updated: () => profile.update((old) => old), row: () => rows.get('row'), range: async () => (await rows.range().next()).value[1] };
+      const store = (value) => (['row', 'range', 'put'].includes(what) ? rows.put('row', value) : profile.set(value));
+      function written(value = { name: 'written' }) {
+        store(value);
+        return value;
+      }
+      const reads = { value: () => profile.get(), updated: () => profile.update((old) => old), row: () => rows.get('row'), range: async () => (await rows.range().next()).value[1], set: () => written(), put: () => written() };
       profile.log('changes').append(what);
       const copy = await reads[what]();
       copy.name = 'changed';
-      const store = (value) => (what === 'row' || what === 'range' ? rows.put('row', value) : profile.set(value));
       if (then === 'store' || then === 'storeAndChange') store(copy);
       if (then === 'spread') store({ ...copy });
       if (then === 'storeAndChange') copy.name = 'again';

@@ -52,14 +52,14 @@ test("an older release keeps a newer one's fields in the value and in rows", asy
 });
 
 test('a change in place is stored, or fails the commit', async () => {
-  for (const what of ['value', 'updated', 'row', 'range']) {
+  for (const what of ['value', 'updated', 'row', 'range', 'set', 'put']) {
     for (const then of ['nothing', 'commit', 'storeAndChange', 'rollback', 'store', 'spread']) {
       const profile = entity(`/profile/${what}-${then}`);
       await profile('merge', { name: 'Ann' });
       const isStored = then === 'store' || then === 'spread';
       const changing = profile('change', [what, then]);
       await (isStored || then === 'rollback' ? changing : assert.rejects(changing, { status: 500 }));
-      const name = (await profile('both'))[what === 'row' || what === 'range' ? 1 : 0].name;
+      const name = (await profile('both'))[['row', 'range', 'put'].includes(what) ? 1 : 0].name;
       assert.deepEqual([name, await profile('changes')], isStored ? ['changed', 1] : ['Ann', 0], `${what} ${then}`);
     }
   }
