@@ -84,7 +84,7 @@ def test_the_error_of_a_handler_reaches_its_caller_without_a_retry(
     assert (raised.value.status, raised.value.message, raised.value.is_handled) == (status, "declined", True)
 
 
-@pytest.mark.parametrize("how", ["own", "fastapi", "callee"])
+@pytest.mark.parametrize("how", ["own", "fastapi"])
 def test_a_rejected_message_changes_nothing_frees_the_inbox_and_is_reported(key: str, how: str) -> None:
     receiver = f"{key} é"
     with transaction(key, kind=bills) as bill:
@@ -94,7 +94,7 @@ def test_a_rejected_message_changes_nothing_frees_the_inbox_and_is_reported(key:
     assert noted(bills, key, 1) == [repr((Fail(how, 409), Rejection("wallet", receiver, 409, "declined")))]
 
 
-@pytest.mark.parametrize(("how", "status"), [("own", 429), ("own", 503), ("sdk", 400)])
+@pytest.mark.parametrize(("how", "status"), [("own", 429), ("own", 503), ("sdk", 400), ("callee", 409)])
 def test_any_other_failure_of_a_message_is_retried(key: str, how: str, status: int) -> None:
     with transaction(key) as sender:
         sender.send(wallets, key, Fail(how, status))

@@ -1,5 +1,5 @@
 // Finds the status and the body with which a handler has refused a call or a message.
-import { contentTypeOf, FunkError, PlatformError } from './error.js';
+import { CalleeError, contentTypeOf, FunkError, PlatformError } from './error.js';
 import { isExcused } from './failures.js';
 
 /** These ask for a retry. */
@@ -32,10 +32,10 @@ export function statusOf(error: unknown): number | undefined {
   return Number.isInteger(status) && status >= 400 && status < 600 ? status : undefined;
 }
 
-/** Whether the error of a message's handler is final. A rollout or a retry may cure any other. */
+/** Whether the error of a message's handler is final. A rollout or a retry may cure any other. A callee's error is no verdict on the message, whose earlier calls have taken effect. */
 export function isRejection(error: unknown): boolean {
   const status = statusOf(error) ?? 500;
-  return status < 500 && !TRANSIENT_STATUSES.includes(status) && !(error instanceof PlatformError) && !isExcused(error);
+  return status < 500 && !TRANSIENT_STATUSES.includes(status) && !(error instanceof PlatformError || error instanceof CalleeError) && !isExcused(error);
 }
 
 export const reasonOf = (error: unknown) => (error instanceof Error ? error.message : String(error));

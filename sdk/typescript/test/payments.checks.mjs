@@ -69,7 +69,7 @@ export function testPayments({ client, url }) {
     }));
 
   test('a message is retried after any other error', () =>
-    forAll([['funk', 429], ['funk', 503], ['client', 404], ['proxy']], async (key, how) => {
+    forAll([['funk', 429], ['funk', 503], ['client', 404], ['proxy'], ['callee']], async (key, how) => {
       await post(`/payer/${key}/sendThrow`, how);
       assert.ok((await valueOf('wallet', key)) >= 100, how.join());
     }));

@@ -32,6 +32,7 @@ const errors = {
   // Express's parsers fail with the exceptions of http-errors.
   express: () => new Promise((resolve) => express.json()({ headers: { 'content-length': '1', 'content-type': 'application/json; charset=x' } }, {}, resolve)),
   client: (status) => Object.assign(new Error('refused'), { status, statusCode: status }),
+  callee: () => wallets.call(6, Book(new Date(0))),
   proxy: () => wallets.keys.find({ cursor: '!' }),
 };
 wallets.on(Throw, async (wallet, [how, status]) => {

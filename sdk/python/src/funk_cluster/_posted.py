@@ -138,7 +138,8 @@ async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> byte
         # What follows from a failure of the state is no verdict on the message.
         if session.failure or session.is_unreadable(error) or not (own := own_error(error)):
             raise
-        is_rejected = session.caller == "message" and is_final(own.status)
+        # Nor is a callee's error: the handler's earlier calls have taken effect.
+        is_rejected = session.caller == "message" and is_final(own.status) and not own.is_handled
         raise (Rejected if is_rejected else FunkError)(own.status, own.message, is_json=own.is_json) from error
     return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
