@@ -489,6 +489,11 @@ impl Journal {
         failure
     }
 
+    /// Rejects all later writes, including the mark that [`close`](Self::close) appends.
+    pub(super) fn refuse_writes(&self) {
+        self.queue().failed.get_or_insert_with(Failure::closed);
+    }
+
     /// Flushes the queue and rejects all later writes. Blocks.
     pub(super) fn close(&self) {
         let mut writer = self.writer();

@@ -125,7 +125,10 @@ fn v4_a_node_leaves_old_data_unchanged_while_old_nodes_run() {
         for part in ["version 6", "rolling upgrade to 0.1.4", "stop all nodes"] {
             assert!(error.contains(part), "{error}");
         }
-        assert!(files(&disk) == before);
+        let after = files(&disk);
+        let names = before.keys().chain(after.keys());
+        let changed = names.filter(|name| before.get(*name) != after.get(*name));
+        assert_eq!(Vec::from_iter(changed), Vec::<&String>::new());
 
         world.stop_all().await;
         world.start_all().await;

@@ -100,6 +100,7 @@ async fn start_node(
     let (store, stores, incoming) = opened.await?;
     let rpc = Rpc::new(transport.clone(), environment.clone());
     if let Err(error) = super::old_peers::check(&environment, &rpc, &stores, &settings).await {
+        stores.refuse_writes();
         transport.close().await;
         storage.close(&environment).await;
         return Err(StartError::Raft(error));

@@ -180,6 +180,13 @@ impl Stores {
         }
     }
 
+    /// Leaves the log as it was opened, also when the store is closed (rule V4).
+    pub(crate) fn refuse_writes(&self) {
+        if let Some(durable) = &self.durable {
+            durable.journal.refuse_writes();
+        }
+    }
+
     fn close_volume(&self) {
         if let Some(volume) = self.volume() {
             volume.close();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use funk_state::{BoxError, ErrorKind, GiveUp, Repeat};
+use funk_state::{BoxError, ErrorKind, Repeat, RetryPolicy, StepOptions};
 
 use funk_state::backup::IfNotEmpty;
 use futures_util::future::join_all;
@@ -238,10 +238,11 @@ fn e42_a_kept_job_calls_once_after_a_restore_and_only_its_unfinished_step_keeps_
                 Ok::<_, BoxError>(job.ask("early", Post(1)).await??)
             })
             .await?;
-            job.step("second", async |_| {
+            let once = StepOptions::new().policy(RetryPolicy::default().attempts(1));
+            job.step_with_options("second", once, async |_| {
                 job.ask("wallet", Post(2)).await??;
                 match run_number() {
-                    1 => Err(GiveUp::new("no").into()),
+                    1 => Err("no".into()),
                     _ => Ok::<_, BoxError>(()),
                 }
             })

@@ -414,8 +414,12 @@ fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {
             let early = job.race("race").signal("early").await?.unwrap();
             Ok(job.set_result(&(late + early.value::<u64>()?)).await?)
         });
+        // The backup has receipts of a simulated client with the same id, so this one must be past their numbers.
+        for _ in 0..10 {
+            world.change("b", async |_| ()).await;
+        }
         let backup = fixture("signal-in-job.backup");
-        world.restore(&backup, IfNotEmpty::Fail).await.unwrap();
+        world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
         assert!(!world.signal("early", 9).await && world.signal("late", 2).await);
         assert_eq!(world.outcome().await, JobOutcome::Succeeded(3));
     });
