@@ -128,7 +128,7 @@ impl Builder {
         self
     }
 
-    /// Sets the number of shards of a new cluster: 1 to [`MAX_SHARDS`], [`DEFAULT_SHARDS`] by default.
+    /// Sets the number of shards of a new cluster: 1 to [`MAX_SHARDS`], [`DEFAULT_SHARDS`](crate::defaults::DEFAULT_SHARDS) by default.
     ///
     /// The number is fixed for the life of a cluster. A node that joins an existing cluster uses that cluster's number.
     pub fn shards(mut self, shards: u32) -> Self {
@@ -136,7 +136,7 @@ impl Builder {
         self
     }
 
-    /// Sets how many voters the leader maintains: an odd number, [`DEFAULT_VOTERS`] by default. The other nodes
+    /// Sets how many voters the leader maintains: an odd number, [`DEFAULT_VOTERS`](crate::defaults::DEFAULT_VOTERS) by default. The other nodes
     /// replicate the log and own shards without a vote.
     pub fn voters(mut self, voters: usize) -> Self {
         self.settings.voters = voters;
@@ -176,14 +176,14 @@ impl Builder {
         self.tag(VERSION_TAG, version)
     }
 
-    /// Sets how long rebalancing waits for the next node of a [rollout](Self::app_version): [`DEFAULT_ROLLOUT_TIMEOUT`] by default.
+    /// Sets how long rebalancing waits for the next node of a [rollout](Self::app_version): [`DEFAULT_ROLLOUT_TIMEOUT`](crate::defaults::DEFAULT_ROLLOUT_TIMEOUT) by default.
     /// After that a canary gets its share. The leader's setting applies, so give all nodes the same.
     pub fn rollout_timeout(mut self, timeout: Duration) -> Self {
         self.settings.rollout_timeout = timeout;
         self
     }
 
-    /// Sets how long a planned move waits for [`Service::prepare`]: [`DEFAULT_PREPARE_TIMEOUT`] by default. The leader's setting
+    /// Sets how long a planned move waits for [`Service::prepare`]: [`DEFAULT_PREPARE_TIMEOUT`](crate::defaults::DEFAULT_PREPARE_TIMEOUT) by default. The leader's setting
     /// applies, so give all nodes the same.
     ///
     /// Keep it well below the timeout of [`Cluster::shutdown`]: after three quarters of that, a leaving node releases its shards

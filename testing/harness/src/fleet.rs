@@ -216,7 +216,6 @@ impl<'a> Fleet<'a> {
             arguments.extend(arguments!["--shards", shards]);
         }
         if let Some(seconds) = self.leaves_within {
-            // Upgrade tests also start older programs, which know only this spelling.
             arguments.extend(arguments!["--shutdown-timeout", seconds]);
         }
         if let Some(folder) = &self.folder {
