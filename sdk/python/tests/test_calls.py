@@ -2,11 +2,13 @@
 
 import json
 import random
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from string import ascii_lowercase
 from uuid import UUID
 
 import pytest
-from funk_cluster import CallError, FunkError, Rejection, transaction
+from funk_cluster import CallError, FunkError, Rejection, _pools, _running, transaction
 from funk_cluster._messages import Envelope, pack
 from funk_cluster.testing import Cluster
 from kinds import Relay, Reserve, Reserved, stock
@@ -37,7 +39,7 @@ def test_bytes_are_sent_and_returned_as_they_are(key: str) -> None:
     assert Envelope(b'{"data": "from TypeScript", "encoding": "text"}').open(str) == "from TypeScript"
 
 
-@pytest.mark.parametrize("cause", ["request", "call", "message", "timer", "step"])
+@pytest.mark.parametrize("cause", ["request", "call", "message", "timer", "step", "timer:pool", "step:pool"])
 def test_two_equal_calls_each_take_effect_once_when_their_caller_runs_again(fastapi: Cluster, key: str, cause: str) -> None:
     if cause == "request":
         assert [fastapi.post(f"/bills/{key}", headers=CLIENT | {"idempotency-key": "a"}).status_code for _ in range(2)] == [503, 200]
@@ -48,10 +50,10 @@ def test_two_equal_calls_each_take_effect_once_when_their_caller_runs_again(fast
     with transaction(key, kind=bills) as bill:
         if cause == "message":
             bill.send(bills, key, Settle())
-        elif cause == "timer":
-            bill.set_timer("settle", after=0)
-        elif cause == "step":
-            bill.start_job("settle")
+        elif cause.startswith("timer"):
+            bill.set_timer(cause.replace("timer", "settle"), after=0)
+        elif cause.startswith("step"):
+            bill.start_job(cause.replace("step", "settle"))
     assert noted(bills, key, 1) == ["[10, 20]"]
     assert wallets.call_sync(key, Pay(0)) == 20
 
@@ -59,6 +61,15 @@ def test_two_equal_calls_each_take_effect_once_when_their_caller_runs_again(fast
 def test_the_call_of_a_route_without_a_key_takes_effect_once(server: Cluster, key: str) -> None:
     responses = [server.post("/pay", params={"wallet": key}, headers=CLIENT | {"idempotency-key": key + name}) for name in "aab"]
     assert [response.json() for response in responses] == [100, 100, 200]
+
+
+def test_a_thread_of_a_pool_has_the_cause_only_for_the_work_of_that_request() -> None:
+    _pools.pass_on_causes()
+    with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as inner:
+        with _running.caused_by("a"):
+            assert pool.submit(lambda: inner.submit(_running.cause_headers).result()).result()["funk-cause"] == "a"
+            assert Context().run(pool.submit, _running.cause_headers).result() == {}
+        assert pool.submit(_running.cause_headers).result() == {}
 
 
 def test_a_task_that_outlives_its_failed_handler_does_not_repeat_a_call(key: str) -> None:

@@ -33,7 +33,7 @@ class OutgoingCall:
 
     def send(self, caller: "Session | None") -> Steps[bytes]:
         """Without a `caller` the call is that of the running handler or transaction, so that the proxy can find a cycle."""
-        session = caller or _running.innermost()
+        session = caller or _running.origin().session
         if session and not self._has_own_key and (cause := _cause(session)):
             # Only the handler's own URL derives the key. Through another, the call would take effect again when the handler runs again.
             try:
@@ -65,6 +65,6 @@ def _cause(session: "Session") -> dict[str, str] | None:
     """The headers that make the proxy derive the idempotency key, if something identifies the running work when it runs again."""
     if session.has_completed:
         return None
-    if session.caller == "job" and (step := _running.step_try.get()):
+    if session.caller == "job" and (step := _running.origin().step):
         return {"funk-derive": "true", "funk-step": step.id}
     return {"funk-derive": "true"} if session.has_cause else None

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ._wire import FunkError, Steps, T, required_secret_url, is_expired
 
@@ -25,6 +25,31 @@ branch_of: ContextVar["Session | None"] = ContextVar("funk_branch_of", default=N
 step_try: ContextVar["Try | None"] = ContextVar("funk_step_try", default=None)
 
 
+class Origin(NamedTuple):
+    """What identifies a call when its cause runs again."""
+
+    session: "Session | None"
+    step: "Try | None"
+    causes: list[str]
+
+
+# In a thread of a pool: the origin of the code that has submitted the running work.
+_submitter: ContextVar[Origin | None] = ContextVar("funk_submitter", default=None)
+
+
+def origin() -> Origin:
+    session, step, causes = _submitter.get() or Origin(None, None, [])
+    return Origin(innermost() or session, step_try.get() or step, _cause.get(causes))
+
+
+def run_for(submitter: Origin, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> T:
+    token = _submitter.set(submitter)
+    try:
+        return function(*arguments, **keywords)
+    finally:
+        _submitter.reset(token)
+
+
 def begin_request(session: "Session | None", header: Callable[[str], str]) -> None:
     """Replaces the previous request of a thread or a connection. One without a key has only its trace context."""
     _sessions.set((session,) if session else ())
@@ -43,7 +68,7 @@ def caused_by(cause: str) -> Iterator[None]:
 
 
 def cause_headers() -> dict[str, str]:
-    return next(({"funk-derive": "true", CAUSE: cause} for cause in _cause.get([]) if cause), {})
+    return next(({"funk-derive": "true", CAUSE: cause} for cause in origin().causes if cause), {})
 
 
 def begin_transaction(session: "Session") -> None:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from contextlib import suppress
 from typing import Any
 
-from . import _own_proxy, _posted, _readers, _running
+from . import _own_proxy, _pools, _posted, _readers, _running
 from ._caller import Refused
 from ._collections import LogEnded
 from ._entity import AsyncEntity, Entity
@@ -44,6 +44,7 @@ class FunkMiddleware:
         self.app = app
         """The application that it wraps."""
         self._kinds = by_name(kinds)
+        _pools.pass_on_causes()
         watch_frameworks()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:

@@ -6,7 +6,7 @@ from http.client import responses
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from . import _own_proxy, _posted, _readers, _running
+from . import _own_proxy, _pools, _posted, _readers, _running
 from ._caller import Refused
 from ._entity import Entity
 from ._exceptions import watch_frameworks
@@ -35,6 +35,7 @@ class FunkMiddleware:
         self.app = app
         """The application that it wraps."""
         self._kinds = by_name(kinds)
+        _pools.pass_on_causes()
         watch_frameworks()
         if self._kinds:
             # Only the main thread can do that.

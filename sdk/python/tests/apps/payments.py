@@ -97,8 +97,12 @@ async def rejected(bill: AsyncEntity, message: Fail, rejection: Rejection) -> No
 
 @bills.on(Settle)
 @bills.timer("settle")
-async def pay_twice_and_fail_once(bill: AsyncEntity, _: object = None) -> None:
-    replies = [await bill.call(wallets, bill.key, Pay(10)), await wallets.call(bill.key, Pay(10))]
+async def pay_twice_and_fail_once(bill: AsyncEntity, how: object = None) -> None:
+    replies = [await bill.call(wallets, bill.key, Pay(10))]
+    if how == "pool":
+        replies.append(await asyncio.get_running_loop().run_in_executor(None, lambda: wallets.call_sync(bill.key, Pay(10))))
+    else:
+        replies.append(await wallets.call(bill.key, Pay(10)))
     runs["bill", bill.key] += 1
     if runs["bill", bill.key] == 1:
         raise error_of("fastapi", 503)
@@ -106,8 +110,8 @@ async def pay_twice_and_fail_once(bill: AsyncEntity, _: object = None) -> None:
 
 
 @bills.job("settle")
-async def in_a_step(bill: AsyncJob) -> None:
-    await bill.step("pay", lambda _: pay_twice_and_fail_once(bill))
+async def in_a_step(bill: AsyncJob, how: str) -> None:
+    await bill.step("pay", lambda _: pay_twice_and_fail_once(bill, how))
 
 
 @bills.timer("straggle")
