@@ -7,16 +7,18 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
-from typing import Any, Literal
+from functools import cached_property
+from typing import Annotated, Any, Literal
+from zoneinfo import ZoneInfo
 
 import pytest
 from funk_cluster import FunkError, Kind, _turns, transaction
 from funk_cluster._codec import Codec, load
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 
 class Reserved(BaseModel):
@@ -96,6 +98,41 @@ def test_a_change_that_the_json_does_not_show_fails(key: str) -> None:
         order.set(Order([Reserved()]))
     with pytest.raises(ValueError, match="SoldOut"), transaction(key, kind=orders) as order:
         order.get(Order).events[0] = SoldOut()
+
+
+@pytest.mark.parametrize("model", [list[datetime], set[datetime], dict[datetime, int]])
+def test_a_time_is_not_stored_if_its_zone_changes_its_offset(model: Any) -> None:
+    def encode(zone: tzinfo) -> bytes:
+        return Codec().encode(model, model({datetime(2027, 3, 27, 12, tzinfo=zone): 1}), is_strict=True)
+
+    for zone in (UTC, timezone(timedelta(hours=1)), ZoneInfo("UTC"), ZoneInfo("Asia/Tokyo")):
+        encode(zone)
+    with pytest.raises(ValueError, match="would lose its time zone"):
+        encode(ZoneInfo("Europe/Berlin"))
+
+
+@dataclass
+class Meeting:
+    at: Annotated[datetime, AfterValidator(lambda at: at.astimezone(ZoneInfo("Europe/Berlin")))]
+    # Without an annotation it is no field.
+    room = ""
+
+    def __post_init__(self) -> None:
+        self.day = self.at.date()
+
+    @cached_property
+    def year(self) -> int:
+        return self.at.year
+
+
+@pytest.mark.parametrize("name", ["room", "coupon"])
+def test_an_attribute_that_is_no_field_is_derived_again_or_fails(name: str) -> None:
+    meeting = Meeting(datetime(2027, 3, 27, 12, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert load(Meeting, Codec().encode(Meeting, meeting, is_strict=True)).year == meeting.year
+    Codec().encode(Meeting, meeting, is_strict=True)
+    setattr(meeting, name, "a")
+    with pytest.raises(ValueError, match=re.escape(f"value[*].{name} is not a field")):
+        Codec().encode(list[Meeting], [meeting], is_strict=True)
 
 
 @dataclass

@@ -5,12 +5,17 @@ import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import datetime, timedelta
+from itertools import chain
 from typing import Any
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 SEQUENCES = (list, tuple, deque)
+SCALARS = frozenset({str, int, float, bool, type(None)})
+# Where the offsets of two zones are compared.
+SHIFTS = [timedelta(weeks=weeks) for weeks in range(-52, 53, 4)]
 
 
 def _is_object(value: Any) -> bool:
@@ -55,20 +60,50 @@ def uninitialised(core_schema: Any) -> frozenset[str]:
     return frozenset(names - {schema.get("name") for schema in schemas if schema.get("serialization_exclude")})
 
 
-def _lost_fields(written: Any, read: Any, path: str, names: frozenset[str]) -> Iterator[str]:
-    """Looks into equal objects too, because `==` skips the fields with `compare=False`."""
-    if _is_object(written) and _is_object(read):
-        for name, member in _members(written).items():
-            field, theirs = getattr(written, "__dataclass_fields__", {}).get(name), getattr(read, name, None)
-            if field and name in names and not field.init and any(_differences(member, theirs, path, True)):
-                yield f"{path}.{name}"
-            yield from _lost_fields(member, theirs, f"{path}.{name}", names)
+def _parts(written: Any, read: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+    """Each object and `datetime` of a value, with its path and what it reads back as."""
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
+        pairs = zip(written, read)
+    elif isinstance(written, datetime):
+        yield path, written, read
     elif isinstance(written, Mapping) and isinstance(read, Mapping):
-        for pair in zip(written.values(), read.values()):
-            yield from _lost_fields(*pair, f"{path}[*]", names)
-    elif isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
-        for pair in zip(written, read):
-            yield from _lost_fields(*pair, f"{path}[*]", names)
+        pairs = chain(zip(written, read), zip(written.values(), read.values()))
+    elif isinstance(written, set | frozenset) and isinstance(read, set | frozenset):
+        equals = {member: member for member in read}
+        pairs = ((member, equals.get(member)) for member in written)
+    elif _is_object(written) and _is_object(read):
+        yield path, written, read
+        for name, member in _members(written).items():
+            if type(member) not in SCALARS:
+                yield from _parts(member, getattr(read, name, None), f"{path}.{name}")
+    for member, theirs in pairs:
+        if type(member) not in SCALARS:
+            yield from _parts(member, theirs, f"{path}[*]")
+
+
+def _loses_zone(written: datetime, read: datetime) -> bool:
+    """JSON has only the offset. That is harmless if the zone keeps it for a year before and after."""
+    if written.tzinfo is None or written.tzinfo.utcoffset(None) is not None:
+        return False
+    with suppress(OverflowError):
+        return any((written + shift).utcoffset() != (read + shift).utcoffset() for shift in SHIFTS)
+    return False
+
+
+def _losses(written: Any, read: Any, path: str, is_strict: bool, uninitialised: frozenset[str]) -> Iterator[str]:
+    """What `==` does not compare: the zone of a time, fields with `compare=False`, and attributes that are not fields."""
+    if is_strict and isinstance(written, datetime) and isinstance(read, datetime) and _loses_zone(written, read):
+        yield f"{path} would lose its time zone, so it is not stored; use `astimezone(UTC)`, and keep the zone in a field of the type `ZoneInfo`"
+    if not (fields := getattr(written, "__dataclass_fields__", None)):
+        return
+    for name in uninitialised:
+        if name in fields and not fields[name].init and any(_differences(getattr(written, name, None), getattr(read, name, None), path, True)):
+            yield f"{path}.{name} has `init=False` and would lose its content, so it is not stored; remove that option, or use a property"
+    for name in getattr(written, "__dict__", {}).keys() - getattr(read, "__dict__", {}).keys() if is_strict else ():
+        # A descriptor, such as `cached_property`, computes its attribute again.
+        if name not in fields and not name.startswith("_") and not hasattr(getattr(type(written), name, None), "__get__"):
+            yield f"{path}.{name} is not a field and would be lost, so it is not stored; declare it with a type, or begin its name with `_`"
 
 
 def _differences(written: Any, read: Any, path: str, is_strict: bool) -> Iterator[str]:
@@ -104,8 +139,9 @@ def _differences(written: Any, read: Any, path: str, is_strict: bool) -> Iterato
 
 def check(written: Any, read: Any, is_strict: bool, uninitialised: frozenset[str]) -> None:
     """Unless it `is_strict`, conversions to JSON pass, such as a date to a string. Only the loss of a number or a class fails."""
-    for path in _lost_fields(written, read, "value", uninitialised) if uninitialised else ():
-        raise ValueError(f"{path} has `init=False` and would lose its content, so it is not stored; remove that option, or use a property")
+    for path, ours, theirs in _parts(written, read, "value") if is_strict or uninitialised else ():
+        for loss in _losses(ours, theirs, path, is_strict, uninitialised):
+            raise ValueError(loss)
     for problem in _differences(written, read, "value", is_strict):
         raise ValueError(f"{problem}, so it is not stored; declare its type, and give the members of a union a `Literal` field")
 
