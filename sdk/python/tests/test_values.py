@@ -198,6 +198,25 @@ def test_a_row_that_is_changed_in_place_is_put_or_fails_the_commit(key: str) -> 
 
 
 @pytest.mark.usefixtures("outside")
+def test_a_row_that_is_changed_after_its_put_is_stored_again_or_fails_the_commit(key: str) -> None:
+    with pytest.raises(FunkError, match="changed in place"), transaction(key) as entity:
+        entity.map("rows", list[int]).put("lost", row := [1])
+        row.append(2)
+    with transaction(key) as entity:
+        rows = entity.map("rows", list[int])
+        for item in "aab":
+            row.append(0)
+            rows.put(item, row)
+        rows.put("deleted", row := [1])
+        rows.delete("deleted")
+        row.append(2)
+        rows.put("history", value := entity.get(list[int]))
+        value.append(1)
+    with transaction(key) as entity:
+        assert entity.map("rows", list[int]).range() == {"a": [1, 2, 0, 0], "b": [1, 2, 0, 0, 0], "history": []}
+
+
+@pytest.mark.usefixtures("outside")
 def test_a_read_without_a_limit_returns_everything(key: str) -> None:
     with transaction(key) as entity:
         for number in range(1200):

@@ -131,11 +131,13 @@ class BaseMap(Collection[T]):
     _resource = "maps"
 
     def put(self, item: str, value: T) -> None:
-        """Stores the value as it is now. A row that was read and then changed must be put again, or the commit fails."""
+        """Stores the value as it is now. A row that was read or put, and then changed, must be put again, or the commit fails."""
         session, row = self._session, self._row(item)
         data = self._schema.write(self._model, session.encode(self._model, value, row), may_revert=row not in session.rows.current)
         self._write("PUT", f"/{escape(item)}", data)
-        session.each_rows(lambda rows: rows.note_put(row))
+        session.each_rows(lambda rows: rows.note_put(row, value))
+        if not session.is_value(value):
+            session.rows.watch_written(row, self._name, self._model, value)
 
     def delete(self, item: str) -> None:
         """Deletes a row, if it exists."""

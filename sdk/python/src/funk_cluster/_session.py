@@ -307,6 +307,10 @@ class Session:
     def encode(self, model: Any, value: Any, row: str | None = None) -> bytes:
         return self.codec.encode(model, value, row, is_strict=self.kind is not None)
 
+    def is_value(self, value: object) -> bool:
+        """Whether it is the entity's value, whose changes in place are stored."""
+        return self._tracked is not None and self._tracked.value is value
+
     def each_rows(self, update: Callable[[Rows], None]) -> None:
         """Tells each transaction that may have read a row of its write."""
         update(self.rows)
