@@ -19,7 +19,7 @@ RUST = "links format runner clippy tests drills simulations"
 SEEDS = "pinned-seeds fixed-seeds entity-seeds"
 PYTHON = "python-tests python-workflows python-quickstart python-model"
 TYPESCRIPT = "typescript-tests typescript-workflows typescript-quickstart typescript-model"
-PROGRAM = f"{RUST} {PYTHON} {TYPESCRIPT} site"
+PROGRAM = f"{RUST} {PYTHON} {TYPESCRIPT} behaviours site"
 APP = f"{PROGRAM} rust-workflows rust-model tutorial-seeds"
 
 # A changed file of each top-level folder, and the checks that run.
@@ -28,7 +28,7 @@ EXPECTED = {
     ".ci/checks/table.py": EVERYTHING,
     "testing/suites/cluster.py": EVERYTHING,
     "testing/suites/load/rows.py": "links runner python-lints",
-    "testing/suites/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model",
+    "testing/suites/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model behaviours",
     ".ci/mutants.txt": "links runner mutant-table",
     ".github/workflows/ci.yml": "links runner",
     "Cargo.lock": EVERYTHING,
@@ -55,8 +55,8 @@ EXPECTED = {
     "history/src/lib.rs": f"{APP} {SEEDS}",
     "http/src/lib.rs": f"{APP} {SEEDS}",
     "proxy/src/lib.rs": f"{PROGRAM} layers",
-    "sdk/python/src/funk_cluster/__init__.py": f"links site python-lints python-types protocol-headers {PYTHON}",
-    "sdk/typescript/src/index.ts": f"links site javascript-lints typescript-types protocol-headers {TYPESCRIPT}",
+    "sdk/python/src/funk_cluster/__init__.py": f"links site python-lints python-types protocol-headers behaviours {PYTHON}",
+    "sdk/typescript/src/index.ts": f"links site javascript-lints typescript-types protocol-headers behaviours {TYPESCRIPT}",
     "sim-tests/src/lib.rs": f"{RUST} {SEEDS}",
     "state/src/lib.rs": f"{APP} {SEEDS} layers",
     "testing/harness/src/lib.rs": f"{RUST} tutorial-seeds",
