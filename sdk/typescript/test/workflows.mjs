@@ -66,7 +66,7 @@ const scenarios = {
     await call(job, 'ask');
     const decision = await marked(job, job.race('decision', { signals: ['approve', 'reject'], timeout: { after: DAY } }));
     if (decision?.name === 'approve') await call(job, 'act');
-    job.setResult(`${(await job.get()).sort()}.`);
+    job.setResult(`${(await job.get()).toSorted()}.`);
   },
   async caught(job) {
     if (await isDeclined(call(job, 'card'))) await call(job, 'backup');
