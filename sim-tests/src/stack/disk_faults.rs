@@ -399,11 +399,13 @@ impl Found {
         if disk.is_new || is_set_back || self.store.is_none() {
             return;
         }
-        if storage.store_id() != self.store {
-            let (before, now) = (self.store, storage.store_id());
+        // A provisional log may give way within the step in which its node has started (rule B3).
+        let has_given_way = storage.store_id() != disk.opened;
+        if disk.opened != self.store {
+            let (before, now) = (self.store, disk.opened);
             let what = format!("the store of node {at} was {before:?}, and is {now:?} now");
             record.note(Err(Violation::new("I9", what)));
-        } else if self.survives > Some(durability.found) {
+        } else if !has_given_way && self.survives > Some(durability.found) {
             let (before, now) = (self.survives, durability.found);
             let what = format!(
                 "the log of node {at} was acknowledged up to and without {before:?}, and ends at {now} after a restart"

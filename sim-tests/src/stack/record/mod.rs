@@ -10,7 +10,7 @@ use std::time::Duration;
 use funk::engine::replicated::Pending;
 use funk::engine::shard_map::ShardMap;
 use funk::engine::{LeaseView, NodeState, Role};
-use funk::ids::{ClusterId, LogIndex, RaftId, Term};
+use funk::ids::{ClusterId, LogIndex, RaftId, StoreId, Term};
 use funk::internal::lock;
 use funk::time::Time;
 use funk::{Epoch, Instance, NodeId, NodeStatus, OwnedShard, ShardGuard, ShardId};
@@ -60,6 +60,8 @@ pub(super) struct DiskView {
     pub(super) lies: bool,
     /// The node's latest run was started with an empty one.
     pub(super) is_new: bool,
+    /// The store that the node's latest run found at its start.
+    pub(super) opened: Option<StoreId>,
     /// An earlier copy of it was restored since the latest run.
     pub(super) is_set_back: bool,
     /// How often it had failed when the fault was set up.
@@ -79,6 +81,7 @@ impl Default for DiskView {
             fault: None,
             lies: false,
             is_new: true,
+            opened: None,
             is_set_back: false,
             failures: 0,
             down: Duration::ZERO,

@@ -362,6 +362,7 @@ impl Observer for Watcher {
                 record.note(Err(Violation::new("damage", what)));
             }
             let config = engine.config();
+            record.nodes[node].disk.opened = Some(config.store);
             record.nodes[node].raft = Some(RaftId {
                 node: config.instance.node.clone(),
                 store: config.store,
