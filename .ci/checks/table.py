@@ -141,7 +141,8 @@ GATE = [
         "python-quickstart",
         "the wheel, and the manual's quick start in a clean project",
         '.ci/tool sdks.python "$funk" quickstart',
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, "docs/learning/python.md"), job="python",
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, job="python",
+        paths=(*PYTHON_SDK, "docs/learning/python.md", "docs/learning/getting-started.md"),
     ),
     gate(
         "typescript-tests",

@@ -15,7 +15,7 @@ function fail(message) {
 
 if (process.argv.length !== 4) fail('usage: node sdk/typescript/pack.mjs FUNK FOLDER, where FUNK is the path of the program');
 const [program, folder] = process.argv.slice(2).map((path) => resolve(path));
-if (!existsSync(program)) fail(`${program} does not exist: run cargo build --profile dist --package funk-cli`);
+if (!existsSync(program)) fail(`${program} does not exist: build it as docs/platforms.md#building-the-program says`);
 process.chdir(fileURLToPath(new URL('.', import.meta.url)));
 
 const sdk = JSON.parse(readFileSync('package.json', 'utf8'));

@@ -15,7 +15,9 @@ from funk_cluster.testing import program
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/learning/python.md").read_text().partition("## Getting the entity")[0]
-BUILD, INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+# The page sends its reader to Getting started for the wheel.
+[BUILD_WHEEL] = re.findall(r"^.* pip wheel .*", (ROOT / "docs/learning/getting-started.md").read_text(), re.MULTILINE)
 FILES = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
 ACTIVATE = ". .venv/bin/activate\n"
 
@@ -49,12 +51,10 @@ def installed() -> Iterator[Path]:
             (tools / name).symlink_to(shutil.which(name) or pytest.fail(f"install {name}"))
         (tools / "python3").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         (tools / "python3").chmod(0o755)
-        (clone / "target/dist").mkdir(parents=True)
-        (clone / "target/dist/funk").symlink_to(program())
+        (clone / "target/debug").mkdir(parents=True)
+        (clone / "target/debug/funk").symlink_to(program())
         (clone / "sdk").symlink_to(ROOT / "sdk")
-        cargo, wheel = BUILD.splitlines()
-        assert cargo.startswith("cargo build --profile dist")
-        run(f"export PYTHONDONTWRITEBYTECODE=1\n{wheel}", clone)
+        run(f"export PYTHONDONTWRITEBYTECODE=1\n{BUILD_WHEEL}", clone)
         run(f"cd ..\n{INSTALL}", clone)
         yield Path(scratch, "counter")
 

@@ -81,7 +81,7 @@ def write_cargo(folder: Path, funk: Path, shop: Path | None) -> None:
     def link(arguments: str, program: Path, path: str) -> str:
         return f'[ "$*" != "{arguments}" ] || {{ mkdir -p {Path(path).parent} && exec ln -s {shlex.quote(str(program))} {path}; }}\n'
 
-    script = "#!/bin/sh\n" + link("build --profile dist --package funk-cli", funk, "target/dist/funk")
+    script = "#!/bin/sh\n" + link("build --bin funk", funk, "target/debug/funk")
     if shop:
         script += link("build", shop, "target/debug/shop")
     write_files(folder, {"cargo": f'{script}exec {shlex.quote(str(shutil.which("cargo")))} "$@"\n'})
