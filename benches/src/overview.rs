@@ -3,11 +3,11 @@
 use crate::compare::{Bench, Section, Table};
 
 /// A question, and the two sides of the comparison that answers it.
-const COMPARISONS: [(&str, &str, &str); 8] = [
+const COMPARISONS: [(&str, &str, &str); 10] = [
     (
         "How many durable writes, over 1,000 keys?",
         "increments of 1,000 keys in the log",
-        "transactions on 8 connections",
+        "transactions on 64 connections",
     ),
     (
         "How many to a single key?",
@@ -17,11 +17,21 @@ const COMPARISONS: [(&str, &str, &str); 8] = [
     (
         "How many over 1,000 keys, stored in PostgreSQL?",
         "increments of 1,000 keys in PostgreSQL",
-        "transactions on 8 connections",
+        "transactions on 64 connections",
     ),
     (
         "How many from a Node program behind the sidecar?",
         "Node, `state=inline`, 64 clients, 1,000 keys",
+        "a locked row in PostgreSQL",
+    ),
+    (
+        "How many from that program to a single key?",
+        "Node, `state=inline`, 64 clients, one key",
+        "a locked row in PostgreSQL",
+    ),
+    (
+        "How many from that program with a single client?",
+        "Node, `state=inline`, 1 client, 1,000 keys",
         "a locked row in PostgreSQL",
     ),
     (

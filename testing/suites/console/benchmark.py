@@ -1,4 +1,4 @@
-"""Measures the console against three nodes with many entities and waiting jobs, and prints a table for docs/operating/console.md.
+"""Measures the console against three nodes with many entities and waiting jobs, and prints the cost of each view.
 
 Fails if a view takes more than a second to appear, or if an open page costs the nodes 1 % of a core. FUNK must be optimised.
 """
