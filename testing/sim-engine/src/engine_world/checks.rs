@@ -111,6 +111,9 @@ impl World {
         message: &LogMessage,
         change: &Change,
     ) {
+        self.show_monitor(at, |monitor, _| {
+            monitor.applied(index, term, message, change)
+        });
         match change {
             Change::Committed { map } => match self.maps.applied(map) {
                 Ok(None) => {}

@@ -26,6 +26,7 @@ mod checks;
 mod clock;
 mod faults;
 mod hand_over;
+mod monitor;
 mod network;
 mod node;
 mod process;
@@ -42,7 +43,8 @@ use process::Process;
 use profile::{FaultKind, Profile};
 use queue::Queue;
 
-pub use run::{Failure, Outcome, run, run_uneven, run_with};
+pub use monitor::Monitor;
+pub use run::{Failure, Outcome, run, run_monitored, run_uneven, run_with};
 
 /// Nanoseconds of a duration.
 fn ns(span: Duration) -> u64 {
@@ -160,6 +162,7 @@ pub struct World {
     maps: SameMaps,
     acked: Acked,
     fencing: Fencing,
+    monitor: Option<Box<dyn Monitor>>,
     tally: Tally,
     pins: bool,
     leader_terms: BTreeSet<u64>,
@@ -206,6 +209,7 @@ impl World {
             maps: SameMaps::default(),
             acked: Acked::default(),
             fencing: Fencing::default(),
+            monitor: None,
             tally: Tally::default(),
             pins: false,
             leader_terms: BTreeSet::new(),

@@ -243,17 +243,22 @@ impl World {
                 Input::CaughtUp(index) => process.behind = process.behind.filter(|b| b > index),
                 _ => {}
             }
-            process.engine.handle_input(clock, input);
+            self.show_monitor(at, |monitor, engine| monitor.input(engine, clock, &input));
+            if let Some(process) = self.process(at) {
+                process.engine.handle_input(clock, input);
+            }
             self.observe_engine(at, installs);
             while let Some(output) = self
                 .process(at)
                 .and_then(|process| process.engine.poll_output())
             {
+                self.show_monitor(at, |monitor, engine| monitor.output(engine, clock, &output));
                 self.output(at, output);
                 if self.violation.is_some() {
                     return;
                 }
             }
+            self.show_monitor(at, |monitor, engine| monitor.handled(engine, clock));
         }
         self.arm(at);
     }

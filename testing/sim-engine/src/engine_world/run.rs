@@ -79,6 +79,18 @@ pub fn run_uneven(seed: u64, trace: bool) -> Result<Outcome, Box<Failure>> {
     run_world(World::with(Profile::uneven(seed), seed, trace), seed, true)
 }
 
+/// The same as [`run_with`], with a monitor.
+pub fn run_monitored(
+    profile: Profile,
+    seed: u64,
+    trace: bool,
+    monitor: Box<dyn Monitor>,
+) -> Result<Outcome, Box<Failure>> {
+    let mut world = World::with(profile, seed, trace);
+    world.monitor = Some(monitor);
+    run_world(world, seed, false)
+}
+
 fn run_world(mut world: World, seed: u64, uneven: bool) -> Result<Outcome, Box<Failure>> {
     if world.trace {
         println!("{:#?}", world.profile);
@@ -179,6 +191,9 @@ impl World {
             .collect();
         for process in processes {
             self.count_engine(&process.engine);
+        }
+        if let Some(monitor) = &self.monitor {
+            self.tally.merge(monitor.tally());
         }
         self.tally.add("schedules");
         self.tally.add_many("guards given", self.guards_given);
