@@ -15,6 +15,7 @@ full = partial(Check, tier=Tier.FULL)
 TESTED = default_packages()
 PROGRAM = ("funk-cli",)
 SIMULATOR = ("funk-sim-tests",)
+MODEL = ("funk-model",)
 LIBRARIES = ("funk-cluster", "funk-proxy", "funk-sim")
 TOOLS_OF_TESTS = ("ip", "nft", "chromium", "node", "postgresql", "pgbouncer")
 
@@ -87,6 +88,12 @@ GATE = [
         load=Load.PROCESSOR, after=("build",), uses=SIMULATOR, job="seeds",
     ),
     gate(
+        "models",
+        "the models of leases and fences hold in all states and catch their deliberate faults; the engine follows the model of leases",
+        f"{TESTS} --ignored-for models $packages",
+        load=Load.PROCESSOR, after=("build",), tests=MODEL, job="seeds",
+    ),
+    gate(
         "tutorial-seeds",
         "the tutorial's simulation",
         f"FUNK_SIM_SEEDS=0..20 {TESTS} --count 1 --test cluster -- {TUTORIAL_TEST}",
@@ -111,6 +118,13 @@ GATE = [
         f"{TESTS} --count 1 --test program -- no_header_of_the_protocol_passes",
         load=Load.CLOCK, after=("build",), part_of="tests", job="tests",
         paths=("docs/building/state-protocol.md", "sdk/python/src", "sdk/typescript/src"),
+    ),
+    gate(
+        "model-page",
+        "the tests that compare the page about the models with the deliberate faults",
+        f"{TESTS} --count 2 --test model -- the_page_",
+        load=Load.PROCESSOR, after=("build",), part_of="tests", job="tests",
+        paths=("docs/internals/model.md", "docs/internals/protocol", ".ci/mutants.txt"),
     ),
     gate(
         "layers",
@@ -563,6 +577,12 @@ FULL = [
         load=Load.PROCESSOR, after=("simulator",), uses=SIMULATOR,
     ),
     full(
+        "large-models",
+        "the models of leases and fences hold within larger bounds, and 1,000 seeds of the engine follow the model of leases",
+        f"{TESTS} --count 2 --test model -- --ignored --nocapture long_",
+        load=Load.PROCESSOR, after=("build",), tests=MODEL,
+    ),
+    full(
         "increments",
         "100,000 increments of one key and of 1,000 through faults of processes, on each store",
         f"FUNK_INCREMENTS=100000 {STRICT_TESTS} --count 2 --test state -- --include-ignored --nocapture --test-threads 1 processes::increments",
@@ -622,6 +642,12 @@ FULL = [
         '.ci/tool mutants --absent-from "$funk" --absent-from "$sim"',
         load=Load.IDLE, after=("build",), tests=TESTED, paths=(".ci/mutants.txt", "testing/suites/mutants.py", ".ci/rustc-with-mutants"),
         tools=TOOLS_OF_TESTS, needs_root=True,
+    ),
+    full(
+        "model-faults",
+        "with deliberate faults, the real engine takes steps that the model of leases does not allow",
+        ".ci/tool mutants --test funk-model/model deliberate_faults_of_the_engine_break_the_model",
+        load=Load.IDLE, tests=MODEL, paths=("testing/suites/mutants.py", ".ci/rustc-with-mutants"),
     ),
     full(
         "packages",

@@ -210,16 +210,29 @@ def check_absent(programs: Iterable[Path], faults: Collection[str]) -> None:
         sys.exit(f"{program} contains deliberate faults: keep them behind `cfg(funk_mutants)`")
 
 
+def run_test(target: str, name: str) -> None:
+    """Runs a test that exists only in the build with the faults."""
+    program, folder = build([target.split("/")[1]])[target]
+    ran = run(program, "--include-ignored", "--nocapture", "--exact", name, folder=folder)
+    print(ran.stdout + ran.stderr, end="")
+    if "test result: ok. 1 passed" not in ran.stdout:
+        sys.exit(f"{target} has no test {name} that passes")
+
+
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("faults", nargs="*", metavar="FAULT", help="check only these (default: all)")
     parser.add_argument("--check-table", action="store_true", help="only check that each fault has a line; builds nothing")
     parser.add_argument("--build-program", action="store_true", help="only build target/mutants/debug/funk, which has the faults")
+    parser.add_argument("--test", nargs=2, metavar=("PACKAGE/TARGET", "NAME"), help="only run this test, which switches faults on itself")
     parser.add_argument("--update", action="store_true", help="write seeds that had to be searched into the table")
     parser.add_argument("--absent-from", action="append", default=[], type=Path, metavar="PROGRAM", help="must contain no fault")
     arguments = parser.parse_args()
     if arguments.build_program:
         build(["many_shards"])
+        return
+    if arguments.test:
+        run_test(*arguments.test)
         return
     table = read_table()
     if arguments.check_table:

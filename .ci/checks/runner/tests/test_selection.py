@@ -43,7 +43,7 @@ EXPECTED = {
     "cluster/examples/generated_jobs/main.rs": f"{RUST} rust-model tutorial-seeds",
     "config/src/lib.rs": APP,
     "config/rustfmt.toml": "links format clippy tests drills simulations " + APP.removeprefix(RUST),
-    "core/src/lib.rs": f"{APP} {SEEDS}",
+    "core/src/lib.rs": f"{APP} {SEEDS} models",
     "deploy/funk.service": "links quoted-files",
     "docs/building/steps.md": "links site",
     "docs/building/state-protocol.md": "links site protocol-headers",
@@ -52,7 +52,7 @@ EXPECTED = {
     "examples/python/counters.py": "links python-lints python-types proxied-examples",
     "examples/typescript/shop.ts": "links javascript-lints",
     "fuzz/src/lib.rs": RUST,
-    "history/src/lib.rs": f"{APP} {SEEDS}",
+    "history/src/lib.rs": f"{APP} {SEEDS} models",
     "http/src/lib.rs": f"{APP} {SEEDS}",
     "proxy/src/lib.rs": f"{PROGRAM} layers",
     "sdk/python/src/funk_cluster/__init__.py": f"links site python-lints python-types protocol-headers behaviours {PYTHON}",
@@ -60,8 +60,9 @@ EXPECTED = {
     "sim-tests/src/lib.rs": f"{RUST} {SEEDS}",
     "state/src/lib.rs": f"{APP} {SEEDS} layers",
     "testing/harness/src/lib.rs": f"{RUST} tutorial-seeds",
-    "transport-quic/src/lib.rs": f"{APP} {SEEDS}",
-    "transport-sim/src/lib.rs": f"{APP} {SEEDS}",
+    "testing/model/src/lib.rs": f"{RUST} models",
+    "transport-quic/src/lib.rs": f"{APP} {SEEDS} models",
+    "transport-sim/src/lib.rs": f"{APP} {SEEDS} models",
 }
 
 

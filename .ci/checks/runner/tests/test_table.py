@@ -31,6 +31,8 @@ def is_run(test: Ignored) -> bool:
         return False
     if check.tier is Tier.GATE:
         return test.reason.endswith(named[0]) and f"--ignored-for {check.name} " in check.command
+    if check.command.startswith(".ci/tool mutants --test "):
+        return check.command.endswith(f" {test.name}")
     path = "::".join([*Path(test.file).with_suffix("").parts, test.name]).replace("::mod::", "::")
     filters = [word for line in re.findall(r"--ignored (.*)", check.command) for word in line.split() if word[0] != "-" and not word.isdigit()]
     return selects_program(check, test.file) and any(word in path for word in filters)
