@@ -72,15 +72,15 @@ fn each_deliberate_fault_gives_a_counterexample() {
 }
 
 fn read(file: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    std::fs::read_to_string(root.join(file)).expect("a file of the repository")
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(package.join(file)).expect("a file of the repository")
 }
 
 #[test]
 fn the_page_shows_a_real_counterexample() {
     let report = leases::Fault::GrantsToTheExcused.search().to_string();
     let (_, steps) = report.split_once('\n').expect("a counterexample");
-    let page = read("docs/internals/model.md");
+    let page = read("../../docs/internals/model.md");
     assert!(
         page.contains(steps),
         "put this into docs/internals/model.md:\n{steps}"
@@ -89,7 +89,7 @@ fn the_page_shows_a_real_counterexample() {
 
 #[test]
 fn the_page_names_each_fault_of_these_rules_that_no_model_has() {
-    let table = read(".ci/mutants.txt");
+    let table = read("../../.ci/mutants.txt");
     let lines = table.lines().filter(|line| !line.starts_with('#'));
     let real = Vec::from_iter(lines.filter_map(|line| line.split_whitespace().next()));
     let mut modelled = Vec::from_iter(leases::Fault::ALL.iter().map(|fault| fault.name()));
@@ -101,9 +101,9 @@ fn the_page_names_each_fault_of_these_rules_that_no_model_has() {
         );
     }
 
-    let rules =
-        ["log", "serving", "lease"].map(|page| read(&format!("docs/internals/protocol/{page}.md")));
-    let page = read("docs/internals/model.md");
+    let rules = ["log", "serving", "lease"]
+        .map(|page| read(&format!("../../docs/internals/protocol/{page}.md")));
+    let page = read("../../docs/internals/model.md");
     for name in real.iter().filter(|name| !modelled.contains(name)) {
         let quoted = format!("`{name}`");
         assert!(

@@ -29,7 +29,7 @@ EXPECTED = {
     "testing/suites/cluster.py": EVERYTHING,
     "testing/suites/load/rows.py": "links runner python-lints",
     "testing/suites/jobs/steps.py": "links runner python-lints python-model typescript-model rust-model behaviours",
-    ".ci/mutants.txt": "links runner mutant-table",
+    ".ci/mutants.txt": "links runner mutant-table model-page",
     ".github/workflows/ci.yml": "links runner",
     "Cargo.lock": EVERYTHING,
     "README.md": "links site quoted-files",

@@ -381,7 +381,7 @@ impl Trace {
         let mut after = self
             .log
             .values()
-            .last()
+            .next_back()
             .map_or_else(Replica::new, |(_, after)| *after);
         let cx = Context {
             now: 0,
