@@ -12,10 +12,16 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 import { Client, FunkError } from './client.js';
 import native from './program.cjs';
-import { address, checkName, operation, request, run } from './protocol.js';
+import { address, checkName, operation, request, type Reply } from './protocol.js';
 
 const MAX_LOG_CHARACTERS = 64 << 10;
 const SKIP_TIMEOUT_MS = 30_000;
+/** How long a helper waits for a key's next owner. */
+const FAILOVER_TIMEOUT_MS = 60_000;
+/** A frozen node never responds. This is above the default of `--lock-timeout`, for which a request may wait for its key. */
+const NODE_TIMEOUT_MS = 35_000;
+/** A node responds with these if it does not own the key, or has lost it during the transaction. */
+const FAILOVER_STATUSES = [410, 412, 421, 502, 503, 504];
 const POLL_INTERVAL_MS = 100;
 const LISTING_TIMEOUT_MS = 10_000;
 
@@ -43,20 +49,40 @@ export interface Status {
   nodes: { name: string; state: string; url: string; state_url_file?: string }[];
 }
 
-/** Fails if jobs of strict kinds have left signals unread. It checks nothing if the test has stopped the majority of the nodes. */
+/** Runs operations in one transaction, and returns their replies. */
+type Batch = (...operations: string[]) => Promise<Reply[]>;
+
+const COMMIT = operation('POST', '/commit');
+const ROLLBACK = operation('POST', '/rollback');
+
+/** Errors of connections and files have a `code`. */
+const isFailover = (error: unknown) => (error instanceof FunkError ? FAILOVER_STATUSES.includes(error.status) : error instanceof Error && 'code' in error);
+
+/** The jobs that have left signals unread, as lines of JSON. There are none if the test has stopped the majority of the nodes. */
+async function listUnread(consoleUrl: string, options: Pick<ClusterOptions, 'cwd' | 'env'>, round: number): Promise<string[]> {
+  const response = await fetch(`${consoleUrl}/status`, { signal: AbortSignal.timeout(LISTING_TIMEOUT_MS) });
+  const { cluster, nodes } = (await response.json()) as { cluster: string; nodes: { state: string; connect: string | null }[] };
+  const running = nodes.filter(({ state, connect }) => state === 'running' && connect);
+  if (running.length <= nodes.length / 2) return [];
+  const parameters = ['state', 'jobs', '--state', 'unread', '--json', '--cluster', cluster, '--connect', String(running[round % running.length]?.connect)];
+  const { stdout } = await promisify(execFile)(native.findProgram() ?? 'funk', parameters, { ...options, timeout: LISTING_TIMEOUT_MS });
+  return stdout.split('\n').filter(Boolean);
+}
+
+/** Fails if jobs of strict kinds have left signals unread. */
 async function checkSignals(consoleUrl: string, options: Pick<ClusterOptions, 'cwd' | 'env'> = {}): Promise<void> {
-  let unread: string[];
-  try {
-    const response = await fetch(`${consoleUrl}/status`, { signal: AbortSignal.timeout(LISTING_TIMEOUT_MS) });
-    const { cluster, nodes } = (await response.json()) as { cluster: string; nodes: { state: string; connect: string | null }[] };
-    const running = nodes.filter(({ state, connect }) => state === 'running' && connect);
-    if (running.length <= nodes.length / 2) return;
-    const parameters = ['state', 'jobs', '--state', 'unread', '--json', '--cluster', cluster, '--connect', String(running[0]?.connect)];
-    const { stdout } = await promisify(execFile)(native.findProgram() ?? 'funk', parameters, { ...options, timeout: LISTING_TIMEOUT_MS });
-    unread = stdout.split('\n').filter((line) => line && (JSON.parse(line) as { reported?: boolean }).reported);
-  } catch (error) {
-    return console.warn(`the check for unread signals has failed: ${String(error)}`);
+  let lines: string[] | undefined;
+  for (let round = 0, deadline = performance.now() + FAILOVER_TIMEOUT_MS; !lines; round++) {
+    try {
+      lines = await listUnread(consoleUrl, options, round);
+    } catch (error) {
+      // Only a command that has run can have failed because of a failover.
+      const hasRun = error instanceof Error && 'killed' in error;
+      if (!hasRun || performance.now() >= deadline) return console.warn(`the check for unread signals has failed: ${String(error)}`);
+      await sleep(POLL_INTERVAL_MS);
+    }
   }
+  const unread = lines.filter((line) => (JSON.parse(line) as { reported?: boolean }).reported);
   if (unread.length > 0) throw new Error(`jobs have left signals unread; handle them with onUnread(), or take them with takeUnreadSignals():\n${unread.join('\n')}`);
 }
 
@@ -64,7 +90,7 @@ async function checkSignals(consoleUrl: string, options: Pick<ClusterOptions, 'c
  * A local cluster of real processes, for tests.
  *
  * It runs `funk dev`, and works with any test runner, Jest included. It finds the program in `FUNK_PROGRAM`, in its package, or on the `PATH`.
- * `kill`, `restart`, `pause` and `resume` act on all nodes unless you name one.
+ * `kill`, `restart`, `pause` and `resume` act on all nodes unless you name one. The other methods wait for a failover.
  */
 export class Cluster {
   /** A client for `url`. */
@@ -153,13 +179,18 @@ export class Cluster {
 
   /** Makes a timer due now, and returns once its handler has run. Fails with 404 if the timer is not set. One that repeats stops doing so. */
   async fireTimer(kind: string | { name: string }, key: string, name: string): Promise<void> {
-    const [entity, timer] = [address(typeof kind === 'string' ? kind : kind.name, key), `/timers/${checkName(name)}`];
-    const url = await this.#begin(entity);
-    const isSet = (await run(url, [operation('GET', timer)])).status === 200;
-    await run(url, isSet ? [operation('PUT', `${timer}?at=${Date.now() / 1000 - 1}`), operation('POST', '/commit')] : [operation('POST', '/rollback')]);
-    if (!isSet) throw new FunkError(404, `the entity has no timer ${name}`);
+    const timer = `/timers/${checkName(name)}`;
+    let due: string | undefined;
+    await this.#transact(kind, key, async (batch) => {
+      const [found] = await batch(operation('GET', timer));
+      const present = found?.status === 200 ? found.text : undefined;
+      // If the time has changed since an earlier round, that round's commit has taken effect.
+      due ??= present;
+      await (present !== undefined && present === due ? batch(operation('PUT', `${timer}?at=${Date.now() / 1000 - 1}`), COMMIT) : batch(ROLLBACK));
+    });
+    if (due === undefined) throw new FunkError(404, `the entity has no timer ${name}`);
     // A transaction begins after the timers that are due, and its read waits until their changes are durable.
-    await run(await this.#begin(entity), [operation('GET', timer), operation('POST', '/rollback')]);
+    await this.#transact(kind, key, (batch) => batch(operation('GET', timer), ROLLBACK));
   }
 
   /**
@@ -168,31 +199,45 @@ export class Cluster {
    * For a queued step, one period of the limit's rate passes, which refills the rate. The limit's concurrency still applies.
    *
    * The job continues in the background. Fails with 404 if it has ended, or does not wait within 30 s.
+   * Pass `name` if nodes fail meanwhile. A retry could otherwise skip the job's next wait too.
    */
   async skipWait(kind: string | { name: string }, key: string, job: string, name?: string): Promise<void> {
     const path = `/jobs/${checkName(job)}`;
     const skip = operation('POST', `${path}/skip${name === undefined ? '' : `/${checkName(name)}`}`);
-    const body = `[${[skip, operation('GET', path), operation('POST', '/commit')].join()}]`;
-    for (const deadline = performance.now() + SKIP_TIMEOUT_MS; performance.now() < deadline; await sleep(POLL_INTERVAL_MS)) {
-      const url = await this.#begin(address(typeof kind === 'string' ? kind : kind.name, key));
-      const [skipped, found] = JSON.parse((await request('POST', `${url}/batch`, { body })).text) as { status: number }[];
-      if (skipped?.status === 204) return;
-      if (found?.status === 404) break;
+    // A node may fail after the commit. The job then no longer waits in the next round.
+    let hasWaited = false;
+    for (let polls = 0; polls < SKIP_TIMEOUT_MS / POLL_INTERVAL_MS; polls++) {
+      const exists = await this.#transact(kind, key, async (batch) => {
+        const [skipped, found] = await batch(skip, operation('GET', path));
+        hasWaited ||= skipped?.status === 204;
+        await batch(COMMIT);
+        return found?.status !== 404;
+      });
+      if (hasWaited) return;
+      if (!exists) break;
+      await sleep(POLL_INTERVAL_MS);
     }
     throw new FunkError(404, `the job ${job} has ended, or does not wait for ${name ?? 'a signal, a time, a retry or a limit'}`);
   }
 
-  /** Begins a transaction on the entity's owner, and returns its URL. */
-  async #begin(entity: string): Promise<string> {
-    for (const { state, state_url_file: file } of (await this.status()).nodes) {
-      if (state !== 'running' || !file) continue;
-      try {
-        return (await request('POST', `${await readFile(file, 'utf8')}?${entity}`)).headers.location ?? '';
-      } catch (error) {
-        if (!(error instanceof FunkError && error.status === 421)) throw error;
+  /** Runs `work` with a transaction on the entity's owner. After a failover it runs again, on the next owner. */
+  async #transact<R>(kind: string | { name: string }, key: string, work: (batch: Batch) => Promise<R>): Promise<R> {
+    const entity = address(typeof kind === 'string' ? kind : kind.name, key);
+    const post = (url: string, body?: string) => request('POST', url, { body, signal: AbortSignal.timeout(NODE_TIMEOUT_MS) });
+    let cause: unknown;
+    for (const deadline = performance.now() + FAILOVER_TIMEOUT_MS; performance.now() < deadline; await sleep(POLL_INTERVAL_MS)) {
+      for (const { state, state_url_file: file } of (await this.status()).nodes) {
+        if (state !== 'running' || !file) continue;
+        try {
+          const { location } = (await post(`${await readFile(file, 'utf8')}?${entity}`)).headers;
+          return await work(async (...operations) => JSON.parse((await post(`${location}/batch`, `[${operations.join()}]`)).text) as Reply[]);
+        } catch (error) {
+          if (!isFailover(error)) throw error;
+          cause = error;
+        }
       }
     }
-    throw new FunkError(503, 'no running node owns the key; restart or resume the nodes first');
+    throw Object.assign(new FunkError(503, `no running node has owned the key for ${FAILOVER_TIMEOUT_MS / 1000} s; restart or resume the nodes first`), { cause });
   }
 
   /** The present state of the nodes. */

@@ -6,6 +6,7 @@ import { attach, Kind, message } from 'funk-cluster';
 import { WebSocketServer } from 'ws';
 
 const [orders, wallets, rooms] = ['order', 'wallet', 'room'].map((name) => new Kind(name));
+const MONTH = 30 * 86_400;
 const [Pay, Settle] = [message('Pay'), message('Settle')];
 
 /** Its first run names its node in a file, and hangs until that is killed. */
@@ -17,12 +18,18 @@ async function settle(order) {
 }
 wallets.on(Pay, (wallet, amount) => wallet.update((paid = 0) => paid + amount));
 orders.on(Settle, settle).timer('settle', settle).job('settle', (job) => job.step('pay', () => settle(job)));
+orders.timer('remind', (order) => order.update((count = 0) => count + 1)).job('bill', async (job) => {
+  await job.sleep('month', { after: MONTH });
+  job.set('billed');
+});
 
 const causes = {
   request: settle,
   message: (order) => order.send(orders, order.key, Settle()),
   timer: (order) => order.setTimer('settle', { after: 0 }),
   step: (order) => order.startJob('settle'),
+  sleep: (order) => order.startJob('bill'),
+  reminder: (order) => order.setTimer('remind', { after: MONTH }),
 };
 const app = express();
 app.post('/order/:cause', orders.nodeHandler('cause', async (order, request, response) => response.end(await causes[order.key](order))));

@@ -1,4 +1,4 @@
-// Calls through a crash, and saves through a graceful restart, on three nodes.
+// Calls and the fixture's helpers through a crash, and saves through a graceful restart, on three nodes.
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { mkdtemp, readFile, rm } from 'node:fs/promises';
@@ -36,5 +36,19 @@ for (const cause of ['request', 'message', 'timer', 'step']) {
     await until(() => client.get(`/order/${cause}`));
     await cluster.restart(node);
     assert.equal(await client.get(`/wallet/${cause}`), 10);
+  });
+}
+
+const helpers = {
+  skipWait: ['sleep', 'billed', () => cluster.skipWait('order', 'sleep', 'bill')],
+  fireTimer: ['reminder', 1, () => cluster.fireTimer('order', 'reminder', 'remind')],
+};
+for (const [name, [key, expected, help]] of Object.entries(helpers)) {
+  test(`${name} waits for the next owner`, async () => {
+    const owner = (await client.fetch(`/order/${key}`, { method: 'POST' })).headers.get('funk-owner');
+    await cluster.kill(owner);
+    await help();
+    assert.equal(await until(() => client.get(`/order/${key}`)), expected);
+    await cluster.restart(owner);
   });
 }
