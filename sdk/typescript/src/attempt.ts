@@ -5,7 +5,7 @@ import type { Contest } from './contest.js';
 import { Due, WAIT } from './due.js';
 import { FunkError } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
-import { logIfIgnored } from './ignored.js';
+import { catchRejectionsOfJobs, Rejections, reportIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
 import { bodyOf, checkName, isValidName, never, operation, request, run, type Reply, type Stored } from './protocol.js';
 import { Replay } from './replay.js';
@@ -41,7 +41,6 @@ export interface Setup {
   begunVersion: number | undefined;
   /** The version in which this program has the job. */
   version: number;
-  isStrict: boolean;
   /** Whether each step must be marked as begun before its action runs. */
   marksSteps: boolean;
 }
@@ -66,8 +65,7 @@ interface RaceRequest {
 
 /** The error that a step throws. */
 interface Raised extends Failure {
-  isReplayed?: boolean;
-  /** What the action has thrown, if the job gets a copy. */
+  /** What the action has thrown. The job gets a copy. */
   original?: unknown;
 }
 
@@ -91,11 +89,13 @@ export class Attempt {
   readonly #raised = new Map<string, Raised>();
   /** The errors that are about to be thrown. */
   readonly #throwing = new Set<Failure>();
+  readonly #rejections = new Rejections();
   readonly #replay = new Replay();
   readonly #due: Due;
   /** Set while steps may begin without a mark. */
   #permits: Permits | undefined;
   #hasReturned = false;
+  #hasSucceeded = false;
   /** Once this is set, running steps still store their results, but no other begins. */
   #failure: { error: unknown } | undefined;
   /** Each is called when one of the fields above has changed. */
@@ -106,6 +106,7 @@ export class Attempt {
     readonly setup: Setup,
   ) {
     session.currentTry = () => this.#caller()?.transaction;
+    session.currentRejections = () => this.#caller()?.rejections ?? this.#rejections;
     session.onEnd = session.onSuspend = () => {
       // That commit may have ended the job.
       this.#permits?.drop();
@@ -115,11 +116,9 @@ export class Attempt {
     this.#due = new Due(session.url, () => [...this.#pending.keys()], () => this.#notify());
   }
 
-  /** The try whose action is calling. Unless the kind is strict, what a successful try leaves running belongs to its caller. */
+  /** The try whose action is calling. */
   #caller(): Try | undefined {
-    let caller = enclosingTry(this.session);
-    while (caller?.hasResult && caller.transaction.isClosed && !this.setup.isStrict) caller = caller.caller;
-    return caller;
+    return enclosingTry(this.session);
   }
 
   /** The transaction in which a step or a wait of this caller asks. It may outlast the caller's try. */
@@ -150,6 +149,12 @@ export class Attempt {
     });
   }
 
+  /** Waits until the condition outlasts a turn of the event loop. What follows a step that nothing awaits may begin another. */
+  async #untilQuiet(condition: () => boolean): Promise<void> {
+    do await this.#until(condition).then(() => (this.#failure ? undefined : nextTurn()));
+    while (!condition());
+  }
+
   /** Ends the attempt. A job that caught this error would continue as if a step had failed, or a wait were over. */
   abort(error: unknown): never {
     this.#failure ??= { error };
@@ -172,9 +177,11 @@ export class Attempt {
   /** Runs an operation of the job. If the attempt ends meanwhile, the result never settles. */
   track<R>(work: () => Promise<R>): Promise<R> {
     const caller = this.#caller();
-    if (caller?.transaction.isClosed) return logIfIgnored(Promise.reject(tryHasEnded()));
+    if (caller?.transaction.isClosed) return reportIfIgnored(Promise.reject(tryHasEnded()));
     if (this.#failure && !caller) return never();
+    if (this.#hasSucceeded) console.error(new TypeError('a job has called a step or a wait after its end, so that does not run; await all the work of the job'));
     this.#open++;
+    if (caller) caller.hasNested = true;
     if (caller && caller.nested++ === 0 && caller.isRunning) this.#blocked++;
     const ended = work().finally(() => {
       this.#open--;
@@ -182,7 +189,7 @@ export class Attempt {
       this.#notify();
     });
     // Inside an action it does settle, because that step has to end too.
-    return logIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
+    return reportIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
   }
 
   /** Runs what ends a transaction, but not in the middle of an `updateOnce`. */
@@ -365,7 +372,7 @@ export class Attempt {
     const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
     if (begun.status === PENDING) return 'pending';
     if (begun.status === STORED) return { result: await this.decodeResult(name, bodyOf(begun), plan) };
-    if (begun.status === FAILED) return this.decode(bodyOf(begun), { decode: (stored) => ({ ...loadError(stored, setup.isStrict), isReplayed: true }) });
+    if (begun.status === FAILED) return this.decode(bodyOf(begun), { decode: loadError });
     const current = new Try(session, String(bodyOf(begun)), caller, update);
     try {
       const result = await this.#act(current, plan, cancel);
@@ -399,11 +406,18 @@ export class Attempt {
     const { session } = this;
     cancel?.throwIfAborted();
     this.#actions++;
+    const action: StepPlan<R>['action'] = async (...parameters) => {
+      const result = await plan.action(...parameters);
+      // Later attempts skip this action, and so would never finish the steps that it has not awaited.
+      if (current.hasNested) await this.#untilQuiet(() => current.nested === 0);
+      current.rejections.check();
+      return result;
+    };
     try {
       // A loser must release the lock at once, even if it ignores its signal.
       const result = await (cancel || plan.timeout !== undefined
-        ? current.runLimited(plan, cancel ?? session.controller.signal, () => void this.#discard(current))
-        : current.run(plan.action));
+        ? current.runLimited({ ...plan, action }, cancel ?? session.controller.signal, () => void this.#discard(current))
+        : current.run(action));
       const updates = session.updatesOf(current.transaction);
       if (updates) await updates;
       session.checkCopies(current.transaction);
@@ -412,6 +426,7 @@ export class Attempt {
       this.#actions--;
       if (current.nested > 0) this.#blocked--;
       current.isRunning = false;
+      current.rejections.close();
       this.#notify();
     }
   }
@@ -424,25 +439,25 @@ export class Attempt {
 
   /** Reports the error of a try. Returns what the job is to get. */
   async #report<R>(failed: Try, plan: StepPlan<R>, error: unknown, cancel: AbortSignal | undefined): Promise<Raised | 'retried'> {
-    const { session, setup } = this;
+    const { session } = this;
     const at = performance.timeOrigin + performance.now();
     cancel?.throwIfAborted();
     // A failed use of the entity is no error of the action, and the rollback would hide it.
     await this.orAbort(() => session.checkCalls(failed.transaction));
     // The job must not take a cancellation for a failure of the outside service.
-    if (error === ENDED || session.controller.isAborted || isExcused(error)) this.abort(error);
+    if (causes(error).has(ENDED) || session.controller.isAborted || isExcused(error)) this.abort(error);
     this.#replay.stop();
     // Only the proxy now knows which steps have results.
     this.#permits = undefined;
     const [parameters, body] = await this.orAbort(() => [
       retryParameters(plan, error, failed.number),
-      error === NOT_YET ? '' : storeError({ error, at }, setup.isStrict),
+      error === NOT_YET ? '' : storeError({ error, at }),
     ] as const);
     const path = `/steps/${plan.name}/error${parameters && `?${parameters}`}`;
     const send = () => this.#send(() => session.failTry(failed.transaction, path, body), cancel, failed.update);
     const { status } = await (plan.contest?.report(send, (reply) => reply.status !== PENDING) ?? send());
     if (status === PENDING) return 'retried';
-    return setup.isStrict ? this.orAbort(() => ({ ...loadError(body, true, error), original: error })) : { error, at };
+    return this.orAbort(() => ({ ...loadError(body, error), original: error }));
   }
 
   /** Holds an error back until other branches have got their stored results, and their earlier errors. */
@@ -522,23 +537,34 @@ export class Attempt {
       this.#notify();
       if (this.#actions > 0 && !session.isSuspended) stopped.set(id, this.#until(() => this.#actions === 0, MAX_OVERLAP_WAIT_MS).then(() => void stopped.delete(id)));
     });
+    const stopCatching = catchRejectionsOfJobs();
+    try {
+      await this.#runHandler(handler, mayGiveUp);
+    } finally {
+      stopCatching();
+      for (const error of this.#rejections.close()) if (this.#failure && !signal.aborted) console.error(error);
+    }
+  }
+
+  async #runHandler(handler: () => unknown, mayGiveUp: boolean): Promise<void> {
+    const { session } = this;
     this.orAbort(handler).then(() => {
       this.#hasReturned = true;
       this.#notify();
     }, () => {});
-    const hasEnded = () => session.isSuspended || !!this.#failure || (this.#hasReturned && this.#open === 0);
-    // What follows a step that the handler has not awaited may begin another.
-    do await this.#until(hasEnded).then(() => (this.#failure ? undefined : nextTurn()));
-    while (!hasEnded());
-    if (session.isSuspended || !this.#failure) return;
+    await this.#untilQuiet(() => session.isSuspended || !!this.#failure || (this.#hasReturned && this.#open === 0));
+    if (session.isSuspended) return;
+    if (!this.#failure) await this.orAbort(() => this.#rejections.check()).catch(() => {});
+    this.#hasSucceeded = !this.#failure;
+    if (!this.#failure) return;
     const { error } = this.#failure;
-    if (!signal.aborted) await this.#fail(error, mayGiveUp);
+    if (!session.controller.isAborted) await this.#fail(error, mayGiveUp);
     throw error;
   }
 
   /** Lets the running steps end, and tells the proxy which of their errors have ended the attempt. */
   async #fail(error: unknown, mayGiveUp: boolean): Promise<void> {
-    const { session, setup } = this;
+    const { session } = this;
     const { signal } = session.controller;
     await this.inTurn(async () => {
       if (session.own.hasChanges) await session.end('rollback', session.own);
@@ -551,9 +577,6 @@ export class Attempt {
       steps.push(name);
       // The original may wrap the error of a step inside this one, or a `GiveUp` that was too large to store.
       if (raised.original) causes(raised.original).forEach((cause) => unhandled.add(cause));
-      if (raised.isReplayed && !setup.isStrict) {
-        console.warn(`the stored copy of an error of the step "${name}" has ended an attempt, although an earlier one may have handled the original; set strictJobs, and classify errors inside the step`);
-      }
     }
     const reason = mayGiveUp ? [...unhandled].map(reasonToGiveUp).find(Boolean) : undefined;
     // A job that has given up may be resumed, and must then run these steps again.

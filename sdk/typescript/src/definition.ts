@@ -24,12 +24,7 @@ export interface KindOptions<T> extends Versioning<T> {
   state?: 'url' | 'inline' | 'pipelined';
   /** Routes that no framework lists, as for WebSockets and Next.js. They have the syntax of `--route` without `kind=`, such as `/rooms/{key}`. */
   routes?: readonly string[];
-  /**
-   * Makes its jobs behave alike in every attempt. Set it in new programs.
-   *
-   * A job then always gets the stored copy of a step's error, and reading a property that the copy lacks throws. What an action leaves running
-   * cannot use the entity. A signal that no job reads and no `onUnread` gets raises a condition, and fails a test.
-   */
+  /** Fails a test, in `Cluster.stop`, if a job has left a signal unread and no `onUnread` has got it. */
   strictJobs?: boolean;
 }
 

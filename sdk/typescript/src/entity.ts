@@ -4,7 +4,7 @@ import { json, type Codec } from './codecs.js';
 import { DurableLog, DurableMap, LogReader, MapReader } from './collections.js';
 import { DEFAULT_KIND, untyped, type Definition } from './definition.js';
 import { reading } from './failures.js';
-import { logIfIgnored } from './ignored.js';
+import { reportIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import { encodeMessage, type Message } from './messages.js';
@@ -159,7 +159,7 @@ export class Entity<T = unknown> {
     if (!codec.needsPrevious) return void session.setValue(encoded);
     // From its bytes, because the program may change the value before the stored one has been read.
     const replacing = session.replaceValue((stored) => codec.encode(codec.decode(encoded), stored));
-    if (replacing) void logIfIgnored(replacing);
+    if (replacing) void reportIfIgnored(replacing);
   }
 
   #store(value: T, stored: Stored): Stored {
@@ -174,7 +174,7 @@ export class Entity<T = unknown> {
       const value = change(this.#decode(stored));
       return this.#session.handOut('', this.#store(value, this.#codec.encode(value, stored)), value, this.#codec.plain);
     });
-    return logIfIgnored(updated);
+    return reportIfIgnored(updated);
   }
 
   /** Deletes the value, the collections, the terms, the timers and the jobs. */
@@ -241,7 +241,7 @@ export class Entity<T = unknown> {
       this.#requireHandler(kind.definition, 'message', message?.type);
       return call(this.#session, kind.name, kind.definition.checkKey(key), message, options);
     };
-    return logIfIgnored(run());
+    return reportIfIgnored(run());
   }
 
   /** Sets or moves a timer. */
@@ -308,13 +308,13 @@ export class Entity<T = unknown> {
    */
   signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
     const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
-    return logIfIgnored(sent.then(({ status }) => status === 204));
+    return reportIfIgnored(sent.then(({ status }) => status === 204));
   }
 
   /** Sends a job one of the values that it takes in order, with `nextEvent(name)`. Returns `false` if it has ended or failed for good. */
   sendEvent<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
     const sent = this.#session.writeNow('POST', `/jobs/${checkName(job)}/events/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
-    return logIfIgnored(sent.then(({ status }) => status === 204));
+    return reportIfIgnored(sent.then(({ status }) => status === 204));
   }
 
   /** The query that tells the proxy what to do with a signal that its job does not read. */
@@ -349,7 +349,7 @@ export class Entity<T = unknown> {
    */
   resumeJob(name: string): Promise<boolean> {
     this.#requireHandler(this.#definition, 'job', checkName(name));
-    return logIfIgnored(this.#session.writeNow('POST', `/jobs/${name}/resume`, '').then(({ status }) => status === 204));
+    return reportIfIgnored(this.#session.writeNow('POST', `/jobs/${name}/resume`, '').then(({ status }) => status === 204));
   }
 
   /** Whether a job has been started and has not ended. */
@@ -384,12 +384,12 @@ export class Entity<T = unknown> {
 
   /** Makes the changes so far durable, and unlocks the key. Not for timers and messages, which have one transaction. */
   commit(): Promise<void> {
-    return logIfIgnored(this.#session.end('commit'));
+    return reportIfIgnored(this.#session.end('commit'));
   }
 
   /** Discards the changes since the last commit, and unlocks the key. */
   rollback(): Promise<void> {
-    return logIfIgnored(this.#session.end('rollback'));
+    return reportIfIgnored(this.#session.end('rollback'));
   }
 
   #decode(stored: Stored | null): T | undefined {

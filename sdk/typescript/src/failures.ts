@@ -37,6 +37,16 @@ export function causes(error: unknown): Set<unknown> {
   return all;
 }
 
+/** The text of an error for operators. That of a group has the texts of its members. */
+export function describe(error: unknown, groups = new Set<unknown>()): string {
+  if (!(error instanceof Error)) return String(error);
+  const members: unknown[] = error instanceof AggregateError && Array.isArray(error.errors) && !groups.has(error) ? error.errors : [];
+  // A group may contain itself.
+  groups.add(error);
+  const texts = new Set(members.map((member) => describe(member, groups)));
+  return [error.message, [...texts].join('; ')].filter(Boolean).join(': ') || error.name;
+}
+
 export function reasonToGiveUp(error: unknown): string | undefined {
   for (const cause of causes(error)) if (cause instanceof GiveUp) return cause.message.trim() || 'the job has given up';
   return undefined;

@@ -6,7 +6,7 @@ import { Contest } from './contest.js';
 import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
 import { excuse, JobFailed } from './failures.js';
-import { logIfIgnored } from './ignored.js';
+import { reportIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import type { Limit } from './limits.js';
@@ -260,12 +260,12 @@ export class Job<T = unknown> extends Entity<T> {
 
   /** Makes the changes so far durable, and unlocks the key. It waits for a running `updateOnce`. */
   override commit(): Promise<void> {
-    return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('commit')));
+    return reportIfIgnored(this.#attempt.inTurn(() => this.#session.end('commit')));
   }
 
   /** Discards the changes since the last commit, and unlocks the key. It waits for a running `updateOnce`. */
   override rollback(): Promise<void> {
-    return logIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
+    return reportIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
   }
 
   #read(step: string, rest: string): Promise<Stored | null> {

@@ -8,7 +8,7 @@ import { repetition, type Entity, type Repeat, type UnreadSignal } from './entit
 import { FunkError, isForClient } from './error.js';
 import { reading } from './failures.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
-import { logIfIgnored } from './ignored.js';
+import { reportIfIgnored } from './ignored.js';
 import type { Job, JobOptions } from './job.js';
 import type { Key } from './keys.js';
 import type { Message, MessageType, Rejection } from './messages.js';
@@ -243,7 +243,7 @@ export class Kind<T = unknown> {
       this.definition.handler('message', message.type);
       return call(running.getStore(), this.name, this.definition.checkKey(key), message, options);
     };
-    return logIfIgnored(run());
+    return reportIfIgnored(run());
   }
 
   /**

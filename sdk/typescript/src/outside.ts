@@ -5,7 +5,7 @@ import { running } from './calls.js';
 import { DEFAULT_KIND, type Definition } from './definition.js';
 import { Entity } from './entity.js';
 import { PlatformError } from './error.js';
-import { logIfIgnored } from './ignored.js';
+import { reportIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import { isMergeable, Merger } from './merger.js';
 import { address, query, request, secretUrl, submit, type Reply } from './protocol.js';
@@ -157,7 +157,7 @@ async function run<T, R>(kind: string, id: Key, work: (entity: Entity<T>) => R |
 }
 
 export function transactionOf<T, R>(definition: Definition<T>, key: Key, work: (entity: Entity<T>) => R | Promise<R>, options: TransactionOptions = {}): Promise<R> {
-  return logIfIgnored(run(definition.name, key, work, options, definition));
+  return reportIfIgnored(run(definition.name, key, work, options, definition));
 }
 
 /**
@@ -171,5 +171,5 @@ export function transaction<T, R>(
   work: (entity: Entity<T>) => R | Promise<R>,
   { kind = DEFAULT_KIND, ...options }: TransactionOptions & { kind?: string } = {},
 ): Promise<R> {
-  return logIfIgnored(run(kind, key, work, options));
+  return reportIfIgnored(run(kind, key, work, options));
 }

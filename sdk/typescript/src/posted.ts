@@ -7,7 +7,7 @@ import { handlePage, readersOf } from './changes.js';
 import { json } from './codecs.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
-import { isExcused } from './failures.js';
+import { describe, isExcused } from './failures.js';
 import { header, identityOf, kindOf, open, peerOf, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
 import type { Kind } from './kind.js';
@@ -46,7 +46,6 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
     begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
     version,
     marksSteps: markSteps || has('funk-failure'),
-    isStrict: definition.hasStrictJobs,
   });
 }
 
@@ -107,7 +106,7 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
     const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
     if (status >= 500) console.error(error);
     // The copy of a step's error may throw for the properties that `contentOf` reads.
-    const { text, isJson } = job ? { text: reasonOf(error), isJson: false } : await (caller === 'call' ? contentForCaller : contentOf)(error);
+    const { text, isJson } = job ? { text: describe(error), isJson: false } : await (caller === 'call' ? contentForCaller : contentOf)(error);
     const headers = { ...(isRejected && { 'funk-rejected': 'true' }), ...(isJson && caller === 'call' && { 'content-type': 'application/json' }) };
     if (!entity.signal.aborted) respond(status, text, headers);
   } finally {

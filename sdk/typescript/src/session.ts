@@ -3,6 +3,7 @@ import { Controller } from './cancellation.js';
 import type { Codec } from './codecs.js';
 import { Copies } from './copies.js';
 import { PlatformError } from './error.js';
+import type { Rejections } from './ignored.js';
 import { bodyOf, changesHeader, isSame, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 import { Transaction } from './transaction.js';
 import { tryHasEnded } from './tries.js';
@@ -26,6 +27,8 @@ export class Session {
   readonly own = new Transaction();
   /** In a job: the transaction of the try whose action is calling, if any. */
   currentTry: (() => Transaction | undefined) | undefined;
+  /** In a job: where the calling code's rejections are collected. */
+  currentRejections: (() => Rejections) | undefined;
   readonly copies = new Copies();
   /** Whether an error of its request has reached the framework. */
   hasFailed = (): boolean => false;

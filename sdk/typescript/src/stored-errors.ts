@@ -1,6 +1,7 @@
 // The form in which the errors of steps are stored (rule W6).
 import { inspect } from 'node:util';
 import { text } from './codecs.js';
+import { describe } from './failures.js';
 import type { Stored } from './protocol.js';
 
 const MAX_STORED_BYTES = 16 << 10;
@@ -26,7 +27,7 @@ export interface Failure {
   at: number;
 }
 
-/** An object has its fields, the names of its classes, and the names of the properties that it has lost. Unless the kind is strict, only the outermost has those. */
+/** An object has its fields, the names of its classes, and the names of the properties that it has lost. Releases before 0.2.0 may have left the last out. */
 type PackedObject = ['object' | 'error', Record<string, Packed>, string[], string[]?];
 /** Anything but a scalar of JSON becomes an array that begins with a tag. */
 type Packed = string | number | boolean | null | ['undefined'] | ['date' | 'bigint', string] | ['array', Packed[]] | PackedObject;
@@ -34,23 +35,21 @@ type Packed = string | number | boolean | null | ['undefined'] | ['date' | 'bigi
 const isUndefined = (packed: Packed) => Array.isArray(packed) && packed[0] === 'undefined';
 
 /** Of headers only `Retry-After` is kept. */
-function packHeaders(headers: unknown, isStrict: boolean): Packed | undefined {
+function packHeaders(headers: unknown): Packed | undefined {
   if (typeof headers !== 'object' || headers === null) return undefined;
   const { get } = headers as { get?: unknown };
   const [name = 'retry-after', own] = Object.entries(headers).find(([name]) => name.toLowerCase() === 'retry-after') ?? [];
   const value: unknown = typeof get === 'function' ? get.call(headers, name) : own;
   const kept = typeof value === 'string' ? { [name]: value } : {};
-  const packed: PackedObject = ['object', kept, typeof get === 'function' ? ['Headers'] : []];
-  if (isStrict) packed[3] = droppedNames(headers, { ...kept, get });
-  return packed;
+  return ['object', kept, typeof get === 'function' ? ['Headers'] : [], droppedNames(headers, { ...kept, get })];
 }
 
 /** `undefined` if the field is not stored. */
-function packField(owner: object, name: string, depth: number, isStrict: boolean): Packed | undefined {
+function packField(owner: object, name: string, depth: number): Packed | undefined {
   try {
     const value: unknown = Reflect.get(owner, name);
-    const packed = name === 'headers' ? packHeaders(value, isStrict) : PRIVATE_FIELD.test(name) ? undefined : pack(value, depth, isStrict);
-    if (packed === undefined || (isStrict && value !== undefined && isUndefined(packed))) return undefined;
+    const packed = name === 'headers' ? packHeaders(value) : PRIVATE_FIELD.test(name) ? undefined : pack(value, depth);
+    if (packed === undefined || (value !== undefined && isUndefined(packed))) return undefined;
     return JSON.stringify(packed).length <= MAX_FIELD_CHARACTERS ? packed : undefined;
   } catch {
     // A getter has thrown.
@@ -70,12 +69,12 @@ function droppedNames(value: object, kept: object): string[] {
   return [...names].slice(0, MAX_DROPPED_NAMES);
 }
 
-function pack(value: unknown, depth: number, isStrict: boolean): Packed {
+function pack(value: unknown, depth: number): Packed {
   if (value === null || typeof value === 'string' || typeof value === 'number' || typeof value === 'boolean') return value;
   if (typeof value === 'bigint') return ['bigint', String(value)];
   if (value instanceof Date) return ['date', String(value.getTime())];
   if (typeof value !== 'object' || depth < 0 || ArrayBuffer.isView(value)) return ['undefined'];
-  if (Array.isArray(value)) return ['array', value.slice(0, MAX_FIELDS).map((item) => pack(item, depth - 1, isStrict))];
+  if (Array.isArray(value)) return ['array', value.slice(0, MAX_FIELDS).map((item) => pack(item, depth - 1))];
   const classes: string[] = [];
   for (let at = Object.getPrototypeOf(value); at; at = Object.getPrototypeOf(at)) classes.push(at.constructor?.name);
   const isError = value instanceof Error;
@@ -83,14 +82,13 @@ function pack(value: unknown, depth: number, isStrict: boolean): Packed {
   const inner = isError || classes.length < 2 ? depth - 1 : -1;
   const entries: [string, Packed][] = [];
   for (const name of new Set([...Object.keys(value).slice(0, MAX_FIELDS), ...USUAL_FIELDS.filter((name) => name in value)])) {
-    const field = packField(value, name, inner, isStrict);
+    const field = packField(value, name, inner);
     if (field !== undefined) entries.push([name, field]);
   }
   const fields = Object.fromEntries(entries);
   if (isError) fields['message'] = String(value.message).slice(0, MAX_MESSAGE_CHARACTERS);
-  const packed: PackedObject = isError ? ['error', fields, replayed.get(value) ?? classes] : ['object', fields, []];
-  if (isStrict || depth === MAX_DEPTH) packed[3] = droppedNames(value, fields);
-  return packed;
+  const dropped = droppedNames(value, fields);
+  return isError ? ['error', fields, replayed.get(value) ?? classes, dropped] : ['object', fields, [], dropped];
 }
 
 /** The names of the classes of each error that was loaded. */
@@ -109,7 +107,6 @@ function matchByName(): void {
     // A base class must not replace the name of the error's own.
     const { constructor } = value;
     Object.setPrototypeOf(value, this.name === constructor.name ? this.prototype : Object.create(this.prototype, { constructor: { value: constructor } }));
-    watch(value);
     return true;
   }
   Object.defineProperty(Error, Symbol.hasInstance, { value: hasInstance, configurable: true, writable: true });
@@ -118,21 +115,6 @@ function matchByName(): void {
 const keyOf = (name: string) => (name.startsWith(SYMBOL) ? Symbol.for(name.slice(SYMBOL.length)) : name);
 const notStored = (what: string, hint = '') =>
   new TypeError(`${what} of a step's error is not stored, so a replay cannot read it; classify the error inside the step, and return a result or throw your own error${hint}`);
-
-/** For each loaded error of a kind that is not strict: the properties that it has lost, and for which there has been no warning. */
-const watched = new WeakMap<object, Set<string | symbol>>();
-
-/** Warns when the job looks for one of them. Getters would make `in` find them, which could break a working program. */
-function watch(copy: object): void {
-  const dropped = watched.get(copy);
-  if (!dropped?.size) return;
-  function has(prototype: object, key: string | symbol): boolean {
-    if (!(key in prototype) && dropped?.delete(key)) console.warn(notStored(`the property ${String(key)}`).message);
-    return key in prototype;
-  }
-  const get = (prototype: object, key: string | symbol, receiver: unknown) => (has(prototype, key) ? Reflect.get(prototype, key, receiver) : undefined);
-  Object.setPrototypeOf(copy, new Proxy(Object.create(Object.getPrototypeOf(copy)), { has, get }));
-}
 
 /** Makes it an error to read these properties, unless `instanceof` has restored a class that has them. */
 function forbid(copy: object, names: string[]): void {
@@ -149,11 +131,10 @@ function forbid(copy: object, names: string[]): void {
   }
 }
 
-function withGet(headers: Record<string, unknown>, isStrict: boolean): object {
+function withGet(headers: Record<string, unknown>): object {
   function get(name: string) {
     if (name.toLowerCase() === 'retry-after') return Object.values(headers)[0] ?? null;
-    if (isStrict) throw notStored(`the header ${name}`);
-    return null;
+    throw notStored(`the header ${name}`);
   }
   return Object.defineProperty(headers, 'get', { value: get });
 }
@@ -170,7 +151,7 @@ function makeError(fields: Record<string, unknown>, classes: string[]): Error {
   return Object.defineProperties(error, Object.getOwnPropertyDescriptors(fields));
 }
 
-function unpack(packed: Packed, isStrict: boolean): unknown {
+function unpack(packed: Packed): unknown {
   if (!Array.isArray(packed)) return packed;
   switch (packed[0]) {
     case 'undefined':
@@ -180,23 +161,21 @@ function unpack(packed: Packed, isStrict: boolean): unknown {
     case 'bigint':
       return BigInt(packed[1]);
     case 'array':
-      return packed[1].map((item) => unpack(item, isStrict));
+      return packed[1].map((item) => unpack(item));
   }
   const [tag, stored, classes, dropped = []] = packed;
-  const fields = Object.fromEntries(Object.entries(stored).map(([name, field]) => [name, unpack(field, isStrict)]));
-  const copy = tag === 'error' ? makeError(fields, classes) : classes[0] === 'Headers' ? withGet(fields, isStrict) : fields;
-  if (isStrict) forbid(copy, dropped);
-  else if (tag === 'error') watched.set(copy, new Set(dropped.map(keyOf)));
-  watch(copy);
+  const fields = Object.fromEntries(Object.entries(stored).map(([name, field]) => [name, unpack(field)]));
+  const copy = tag === 'error' ? makeError(fields, classes) : classes[0] === 'Headers' ? withGet(fields) : fields;
+  forbid(copy, dropped);
   return copy;
 }
 
 /** A line for operators, and then JSON. */
-export function storeError({ error, at }: Failure, isStrict: boolean): Uint8Array {
-  const summary = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error, { depth: 0 });
+export function storeError({ error, at }: Failure): Uint8Array {
+  const summary = error instanceof Error ? `${error.name}: ${describe(error)}` : inspect(error, { depth: 0 });
   const line = summary.slice(0, MAX_LINE_CHARACTERS).replace(/\s+/g, ' ');
   const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([at, packed])}`);
-  const packed = pack(error, MAX_DEPTH, isStrict);
+  const packed = pack(error, MAX_DEPTH);
   const whole = encode(packed);
   if (whole.length <= MAX_STORED_BYTES) return whole;
   if (!Array.isArray(packed) || packed[0] !== 'error') return encode(line);
@@ -206,10 +185,10 @@ export function storeError({ error, at }: Failure, isStrict: boolean): Uint8Arra
 }
 
 /** The copy gets the stack of `original`, for the program's log. */
-export function loadError(stored: Stored, isStrict: boolean, original?: unknown): Failure {
+export function loadError(stored: Stored, original?: unknown): Failure {
   const lines = text.decode(stored);
   const [at, packed] = JSON.parse(lines.slice(lines.indexOf('\n'))) as [number, Packed];
-  const error = unpack(packed, isStrict);
+  const error = unpack(packed);
   if (error instanceof Error && original instanceof Error) error.stack = original.stack;
   return { error, at };
 }

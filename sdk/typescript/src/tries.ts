@@ -4,6 +4,7 @@ import { setMaxListeners } from 'node:events';
 import type { Contest } from './contest.js';
 import { PlatformError } from './error.js';
 import { reasonToGiveUp, StepTimeout } from './failures.js';
+import { Rejections } from './ignored.js';
 import type { Reading } from './results.js';
 import type { Session } from './session.js';
 import { Transaction } from './transaction.js';
@@ -65,6 +66,9 @@ export class Try {
   hasResult = false;
   /** How many steps and waits its action has open. */
   nested = 0;
+  /** Whether it has ever had one. */
+  hasNested = false;
+  readonly rejections = new Rejections();
 
   constructor(
     readonly session: Session,

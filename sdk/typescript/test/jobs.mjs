@@ -4,8 +4,9 @@ import { attach, JobFailed } from 'funk-cluster';
 import { queues } from './limited.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
+import { parcels } from './unobserved.mjs';
 
-const kinds = [trials, guarded, lenient, queues, sales, chats];
+const kinds = [trials, guarded, lenient, parcels, queues, sales, chats];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
 app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));

@@ -7,6 +7,7 @@ import { after, test } from 'node:test';
 import { Kind, Limit } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
 import { startCluster, until } from './cluster.mjs';
+import { FORGETFUL_JOBS } from './unobserved.mjs';
 
 const folder = mkdtempSync(join(tmpdir(), 'funk-version-'));
 after(() => rmSync(folder, { recursive: true }));
@@ -80,20 +81,42 @@ test('a retry and a signal arrive while another step runs', async () => {
   assert.equal(await trial.result('beside'), 'signal');
 });
 
-test('retry gets the original error, and only a strict job gets its stored copy at once', async () => {
-  const seen = [true, [10_000, 1], [10_000, 2]];
-  assert.deepEqual(await create('lenient').run('classify'), [...seen, 10_000]);
-  const strict = await create('trial').run('classify');
-  assert.match(strict.pop(), /the property details .* classify the error inside the step/);
-  assert.deepEqual(strict, seen);
+test('retry gets the original error, and the job gets its stored copy at once', async () => {
+  const seen = await create('lenient').run('classify');
+  assert.match(seen.pop(), /the property details .* classify the error inside the step/);
+  assert.deepEqual(seen, [true, [10_000, 1], [10_000, 2]]);
+});
+
+for (const job of FORGETFUL_JOBS) {
+  test(`a failed step that nothing awaits runs again: ${job}`, async () => {
+    const parcel = create('parcel');
+    await parcel.start(job, { attempts: 3, backoff: 0.001 });
+    assert.deepEqual([await parcel.result(job), (await parcel.notes()).sort()], [null, ['figs', 'rice', 'tea']]);
+  });
+}
+
+test('an error that the job awaits later is handled', async () => {
+  assert.deepEqual(await create('parcel').run('late'), ['no carrier for tea', 'no carrier for rice']);
+});
+
+test("any rejection that nothing awaits fails the job, and not the job's process", async () => {
+  assert.match((await create('parcel').run('own-error')).failed, /no label/);
+});
+
+test('a group of errors names its members', async () => {
+  for (const job of ['group', 'callbacks']) assert.match((await create('parcel').run(job)).failed, /no carrier for tea; no carrier for rice/);
+});
+
+test("an action's own AbortError fails its step", async () => {
+  assert.deepEqual(await create('parcel').run('aborted'), ['AbortError', 'TimeoutError']);
 });
 
 test('a job gives up even if the stored copy has lost that cause', async () => {
   assert.deepEqual(await create('trial').run('large-cause'), { failed: 'no card' });
 });
 
-test('a plain action gets only its id, and what it leaves running loses the entity only in a strict kind', async () => {
-  assert.deepEqual([await create('lenient').run('leftover'), await create('trial').run('leftover')], [[1, 1], [1, 410]]);
+test('a plain action gets only its id, and what it leaves running loses the entity', async () => {
+  assert.deepEqual(await create('lenient').run('leftover'), [1, 410]);
 });
 
 for (const [kind, job, failures] of [['trial', 'ship', 1], ['guarded', 'ship', 1], ['guarded', 'give-up', 2]]) {

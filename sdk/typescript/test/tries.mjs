@@ -147,22 +147,20 @@ async function classify(job) {
     job.setResult([error instanceof Busy, ...runsOf(job), message]);
   }
 }
-for (const kind of [trials, lenient]) kind.job('classify', classify);
+lenient.job('classify', classify);
 
 trials.job('large-cause', (job) => job.step('call', () => fail(new Error('outer', { cause: Object.assign(new GiveUp('no card'), { a: 'x'.repeat(1500), b: 'x'.repeat(1500) }) }))));
 
-for (const kind of [trials, lenient]) {
-  kind.job('leftover', async (job) => {
-    const events = new EventEmitter();
-    let left;
-    const count = await job.step('start', (...parameters) => {
-      left = once(events, 'stored').then(() => add(job, 1)).catch(({ status }) => status);
-      return parameters.length;
-    });
-    events.emit('stored');
-    job.setResult([count, await left]);
+lenient.job('leftover', async (job) => {
+  const events = new EventEmitter();
+  let left;
+  const count = await job.step('start', (...parameters) => {
+    left = once(events, 'stored').then(() => add(job, 1)).catch(({ status }) => status);
+    return parameters.length;
   });
-}
+  events.emit('stored');
+  job.setResult([count, await left]);
+});
 
 /** Only the third try of shipping succeeds. The step after it stores its error, which must not fail the resumed job. */
 async function chargeAndShip(job) {
