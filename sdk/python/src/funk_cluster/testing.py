@@ -1,5 +1,6 @@
 """Real clusters for tests, through `funk dev`."""
 
+import functools
 import importlib.metadata
 import json
 import os
@@ -10,7 +11,7 @@ import sysconfig
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -18,12 +19,11 @@ from typing import Any
 
 import httpx2
 
-from . import _wire
 from ._client import Client
 from ._keys import Key, key_text
 from ._kind import Kind
 from ._tasks import logger
-from ._wire import FunkError, named, operation, query
+from ._wire import FunkError, T, named, operation, query
 
 __all__ = ["Cluster", "program", "start"]
 
@@ -32,7 +32,14 @@ START_TIMEOUT = 180
 STOP_TIMEOUT = 30
 LISTING_TIMEOUT = 20
 POLL_INTERVAL = 0.1
+FAILOVER_TIMEOUT = 60
+# A node may freeze while it has a request. A batch may also wait for the entity's lock.
+BEGIN_TIMEOUT, BATCH_TIMEOUT = 10, 35
 NOT_THE_OWNER = (410, 421, 502, 503, 504)
+COMMIT, ROLLBACK = operation("POST", "/commit"), operation("POST", "/rollback")
+
+# Sends operations in one transaction, and returns their replies.
+Send = Callable[..., Any]
 
 # The unread signals that have failed a test, by cluster and job. Later tests on the same cluster find them too.
 _reported: set[tuple[str, str]] = set()
@@ -94,13 +101,24 @@ class Cluster(Client):
 
         A repeating timer then no longer repeats.
         """
-        entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
-        timer, rollback = named("timers", name), operation("POST", "/rollback")
-        if self._transact(entity, operation("GET", timer), rollback)[0]["status"] == 404:
-            raise FunkError(404, f"the entity has no timer {name}")
-        self._transact(entity, operation("PUT", f"{timer}?at={time.time() - 1:f}"), operation("POST", "/commit"))
+        timer, is_in_doubt = named("timers", name), False
+        first = None
+
+        def fire(send: Send) -> None:
+            nonlocal first, is_in_doubt
+            [found] = send(operation("GET", timer))
+            # After a commit that has got no reply, another time shows that the timer has fired.
+            if found["status"] == 404 or (is_in_doubt and found != first):
+                send(ROLLBACK)
+                if not is_in_doubt:
+                    raise FunkError(404, f"the entity has no timer {name}")
+                return
+            first, is_in_doubt = found, True
+            send(operation("PUT", f"{timer}?at={time.time() - 1:f}"), COMMIT)
+
+        self._transact(kind, key, fire)
         # A transaction begins after the timers that are due, and its read waits until their changes are durable.
-        self._transact(entity, operation("GET", timer), rollback)
+        self._transact(kind, key, lambda send: send(operation("GET", timer), ROLLBACK))
 
     def skip_wait(self, kind: Kind | str, key: Key, job: str, name: str | None = None, *, timeout: float = 30) -> None:
         """Waits until a job sleeps, waits, backs off or queues for a limit, and lets that time pass. `name` chooses the sleep, wait or step.
@@ -109,16 +127,25 @@ class Cluster(Client):
 
         The job continues in the background. Raises `FunkError` with 404 if it has ended, or does not wait within `timeout` seconds.
         """
-        entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
-        path, deadline = named("jobs", job), time.monotonic() + timeout
-        skip = operation("POST", path + (named("skip", name) if name else "/skip"))
-        while True:
-            skipped, found, _ = self._transact(entity, skip, operation("GET", path), operation("POST", "/commit"))
-            if skipped["status"] != 404:
-                return
-            if found["status"] == 404 or time.monotonic() >= deadline:
-                raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'a signal, a time, a retry or a limit'}")
+        path, is_in_doubt = named("jobs", job), False
+
+        def skip(send: Send) -> bool | None:
+            """Whether the wait is over. None if the job has yet to reach it."""
+            nonlocal is_in_doubt
+            skipped, found = send(operation("POST", path + (named("skip", name) if name else "/skip")), operation("GET", path))
+            if skipped["status"] == 404:
+                send(ROLLBACK)
+                # A commit that has got no reply may have ended the wait.
+                return is_in_doubt or (False if found["status"] == 404 else None)
+            is_in_doubt = True
+            send(COMMIT)
+            return True
+
+        deadline = time.monotonic() + timeout
+        while (is_over := self._transact(kind, key, skip)) is None and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
+        if not is_over:
+            raise FunkError(404, f"the job {job} has ended, or does not wait for {name or 'a signal, a time, a retry or a limit'}")
 
     def check_signals(self) -> None:
         """Raises `AssertionError` if a job of a kind with `strict_jobs` has left a signal unread, and nothing has taken it. Each job fails one check.
@@ -133,36 +160,50 @@ class Cluster(Client):
 
     def _unread(self) -> list[Any]:
         """The jobs that have left signals unread. Empty if the cluster cannot tell, as when the test has killed it."""
-        try:
-            status = self.status()
-            running = [node for node in status["nodes"] if node["state"] == "running" and node.get("connect")]
-            if 2 * len(running) <= len(status["nodes"]):
-                return []
-            command = [program(), "state", "jobs", "--state", "unread", "--json", "--cluster", status["cluster"], "--connect", running[0]["connect"]]
-            return [*map(json.loads, subprocess.run(command, capture_output=True, check=True, timeout=LISTING_TIMEOUT).stdout.splitlines())]
-        except (OSError, FunkError, subprocess.SubprocessError, httpx2.TransportError) as error:
-            logger.warning("the check for unread signals has failed: %s", error)
-            return []
-
-    def _transact(self, entity: str, *operations: str) -> Any:
-        """Tries each node until it finds the owner."""
-        deadline = time.monotonic() + self.retry_for
+        deadline = time.monotonic() + FAILOVER_TIMEOUT
         while True:
-            for node in self.status()["nodes"]:
-                try:
-                    if node["state"] == "running" and node["state_url_file"]:
-                        begun = _wire.run(_wire.post(Path(node["state_url_file"]).read_text().strip() + entity))
-                        return _wire.run(_wire.post(f"{begun.headers['location']}/batch", f"[{','.join(operations)}]")).json()
-                except FunkError as error:
-                    if error.status not in NOT_THE_OWNER:
-                        raise
-            if time.monotonic() >= deadline:
-                raise FunkError(503, "no node serves this key's state")
+            try:
+                status = self.status()
+                running = [node for node in status["nodes"] if node["state"] == "running" and node.get("connect")]
+                if 2 * len(running) <= len(status["nodes"]):
+                    return []
+                command = [program(), "state", "jobs", "--state", "unread", "--json", "--cluster", status["cluster"], "--connect", running[0]["connect"]]
+                return [*map(json.loads, subprocess.run(command, capture_output=True, check=True, timeout=LISTING_TIMEOUT).stdout.splitlines())]
+            except (OSError, FunkError, subprocess.SubprocessError, httpx2.TransportError) as error:
+                # Only the command fails in a failover.
+                if not isinstance(error, subprocess.SubprocessError) or time.monotonic() >= deadline:
+                    logger.warning("the check for unread signals has failed: %s", error)
+                    return []
             time.sleep(POLL_INTERVAL)
 
+    def _transact(self, kind: Kind | str, key: Key, work: Callable[[Send], T]) -> T:
+        """Runs `work` in a transaction on the entity's owner. After a failover it runs again, although its commit may have succeeded."""
+        entity = query({"key": key_text(key), "kind": kind if isinstance(kind, str) else kind.name})
+        deadline, reason = time.monotonic() + FAILOVER_TIMEOUT, "none is running"
+        while True:
+            for node in self.status()["nodes"]:
+                if node["state"] != "running" or not node["state_url_file"]:
+                    continue
+                try:
+                    url = self._once("POST", Path(node["state_url_file"]).read_text().strip() + entity, BEGIN_TIMEOUT).headers["location"]
+                    return work(functools.partial(self._batch, url))
+                except (OSError, httpx2.TransportError, FunkError) as error:
+                    if isinstance(error, FunkError) and error.status not in NOT_THE_OWNER:
+                        raise
+                    reason = str(error)
+            if time.monotonic() >= deadline:
+                raise FunkError(503, f"no node serves this key's state ({reason}); restart or resume the nodes first")
+            time.sleep(POLL_INTERVAL)
+
+    def _batch(self, url: str, *operations: str) -> Any:
+        return self._once("POST", f"{url}/batch", BATCH_TIMEOUT, f"[{','.join(operations)}]").json()
+
     def _control(self, method: str, path: str) -> httpx2.Response:
-        # Without retries, which would repeat a fault.
-        response = httpx2.Client.send(self, self.build_request(method, f"{self.console}/{path}", timeout=START_TIMEOUT))
+        return self._once(method, f"{self.console}/{path}", START_TIMEOUT)
+
+    def _once(self, method: str, url: str, timeout: float, content: str | None = None) -> httpx2.Response:
+        """Without retries, which would repeat a fault or a commit."""
+        response = httpx2.Client.send(self, self.build_request(method, url, content=content, timeout=timeout))
         if not response.is_success:
             raise FunkError(response.status_code, response.text.strip())
         return response
