@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from funk_cluster import _attempt, _wire
 from funk_cluster._attempt import NOT_STORED, PENDING, Attempt, Reply
+from funk_cluster._due import Due
 from funk_cluster._mutex import Mutex
 from funk_cluster._session import Session, Suspended
 
@@ -34,6 +35,7 @@ def run_branches(monkeypatch: pytest.MonkeyPatch, status: int, action: _attempt.
 
     monkeypatch.setattr(_wire, "_aperform", pause)
     monkeypatch.setattr(Attempt, "_run", respond)
+    monkeypatch.setattr(Due, "watch", lambda _: None)
     session = Session("key", 1, "http://127.0.0.1:1/state")
     attempt = Attempt(session)
 
@@ -53,7 +55,7 @@ def test_an_error_does_not_wake_all_later_ones(monkeypatch: pytest.MonkeyPatch) 
     assert {type(outcome) for outcome in run_branches(monkeypatch, NOT_STORED, int)} == {ValueError}
 
 
-def test_an_attempt_ends_although_asking_for_all_retries_outlasts_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_attempt_ends_once_all_its_steps_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_attempt, "POLL_INTERVAL", ROUND_TRIP)
     monkeypatch.setattr(_attempt, "BRANCH_TIME", 0)
     assert {type(outcome) for outcome in run_branches(monkeypatch, PENDING, str)} == {Suspended}

@@ -56,30 +56,27 @@ def test_the_status_of_a_response_is_kept_and_the_credentials_of_its_request_are
     assert b"secret" not in stored
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_retry_after_is_the_only_header_that_is_kept(is_strict: bool) -> None:
+def test_retry_after_is_the_only_header_that_is_kept() -> None:
     response = httpx2.Response(429, request=httpx2.Request("GET", "http://127.0.0.1/"), headers={"Retry-After": "7", "set-cookie": "secret"})
     with pytest.raises(httpx2.HTTPStatusError) as raised:
         response.raise_for_status()
     # The error of a nested step is stored twice.
-    loaded = load_error(store_error(load_error(stored := store_error(raised.value), is_strict=is_strict)), is_strict=is_strict)
+    loaded = load_error(store_error(load_error(stored := store_error(raised.value))))
     assert isinstance(loaded, httpx2.HTTPStatusError) and loaded.response.headers["RETRY-AFTER"] == "7"
     assert (loaded.response.text, b"secret" in stored) == ("", False)
     assert (loaded.response.is_client_error, loaded.response.is_server_error) == (True, False)
-    with pytest.raises(RuntimeError if is_strict else AttributeError):
+    with pytest.raises(RuntimeError):
         assert loaded.response.content
-    with pytest.raises(RuntimeError if is_strict else KeyError):
+    with pytest.raises(RuntimeError):
         loaded.response.headers["set-cookie"]
 
 
-def test_a_dropped_attribute_is_none_with_a_warning_unless_the_kind_is_strict(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_dropped_attribute_raises_an_error_that_names_the_remedy() -> None:
     error = OSError("failed")
     vars(error).update(body="x" * 10_000, reply=SimpleNamespace(code=7, items=[1]))
-    lenient: Any = load_error(store_error(error))
-    strict: Any = load_error(store_error(load_error(store_error(error), is_strict=True)), is_strict=True)
-    assert (lenient.body, lenient.reply.items, strict.reply.code, str(strict)) == (None, None, 7, "failed")
-    assert [message.split()[2] for message in caplog.messages] == ["'body'", "'items'"]
-    for owner, name in [(strict, "body"), (strict.reply, "items")]:
+    copy: Any = load_error(store_error(load_error(store_error(error))))
+    assert (copy.reply.code, str(copy)) == (7, "failed")
+    for owner, name in [(copy, "body"), (copy.reply, "items")]:
         with pytest.raises(RuntimeError, match="classify the error inside the step"):
             getattr(owner, name, None)
 
@@ -88,7 +85,7 @@ def test_a_validation_error_keeps_its_details_or_says_that_it_lacks_them() -> No
     def copy(count: int) -> Any:
         with pytest.raises(ValidationError) as raised:
             TypeAdapter(list[int]).validate_python(["x"] * count)
-        return load_error(store_error(raised.value), is_strict=True)
+        return load_error(store_error(raised.value))
 
     assert [(line["type"], line["loc"]) for line in copy(2).errors()] == [("int_parsing", (0,)), ("int_parsing", (1,))]
     assert isinstance(copy(2), ValidationError) and str(copy(2)).startswith("2 validation errors for list[int]")

@@ -80,7 +80,7 @@ def test_a_retry_and_a_signal_arrive_while_another_step_runs(beside: Cluster, ke
     assert trials.job_result_sync(key, "beside") == "signal"
 
 
-def test_retry_sees_the_original_error_and_a_strict_job_its_stored_copy(key: str) -> None:
+def test_retry_sees_the_original_error_and_the_job_its_stored_copy(key: str) -> None:
     *seen, dropped = run(key, "classify")
     assert seen == [[10_000, 1], [10_000, 2]]
     assert "classify the error inside the step" in dropped

@@ -7,20 +7,21 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NamedTuple, NoReturn
 
-from . import _running, _wire
+from . import _forks, _running, _wire
 from ._branches import Branches, beside, complete, nested_operations, pause, retrieve, settle, shielded
 from ._codec import Codec, load, read
 from ._due import WAIT, Due
-from ._errors import CutOff, StepConflict, Unstorable, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._errors import CutOff, StepConflict, Unstorable, as_exception, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._forks import Forks
 from ._mutex import Mutex
 from ._permits import PERMITTED, Permit
 from ._replay import Replay
 from ._schema import Migrate
 from ._session import Session, Suspended
 from ._steps import NO_OPTIONS, Options, Step, in_version, with_version
-from ._tasks import logger, start_thread
+from ._tasks import start_thread
 from ._tries import CONFLICT, Try
 from ._wire import EXCUSED, MAX_NAME_BYTES, FunkError, Steps, T, body_of, named, operation, query
 
@@ -37,10 +38,19 @@ BRANCH_TIME = 2
 ADMISSION_TIME = 1
 # How long a step waits to be cancelled as it was in an earlier attempt.
 CUT_OFF_TIME = 10
+# For so long after its last step, a task or thread that the job has not awaited may delay the job's end.
+FORK_TIME = 30
 
 
 class NotYet(Exception):
     """With this an action asks to run again, although nothing has failed."""
+
+
+class Failure(NamedTuple):
+    """The error that a step yields, and when it has occurred."""
+
+    error: Exception
+    at: float
 
 
 def _check_in_race(lost: Future[None] | None) -> None:
@@ -58,11 +68,10 @@ def _end_race(lost: Future[None] | None) -> None:
 
 class Attempt:
     def __init__(self, session: Session, version: int = 1, *, marks_steps: bool = True) -> None:
-        session.has_branches = True
+        self._forks = session.forks = Forks()
         self._session = session
         # The version of the job in this program.
         self._version = version
-        self._is_strict = bool(session.kind and session.kind._has_strict_jobs)
         self._wants_permits = not marks_steps
         self._permit: Permit | None = None
         self._branches = Branches()
@@ -75,15 +84,11 @@ class Attempt:
         self._lingers_until = 0.0
         # Only one of the steps that back off watches the attempt. Otherwise each change would wake them all.
         self._watching = Mutex(is_fair=True)
-        self._due = Due(session, self._wake)
+        self._due = Due(session, self._wake, self._note_failure)
+        session.on_conflict = self._interrupt
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
-        # The steps whose last exception is that of an earlier attempt.
-        self._replayed_errors: set[str] = set()
-        # The steps whose cancellation needs no record: those of a race, and those that have an error.
-        self._recorded: set[str] = set()
         self._replay = Replay()
-        self._task: object = None
         self._has_returned = False
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
@@ -100,6 +105,15 @@ class Attempt:
         self.error = self.error or error
         self._branches.notify()
         raise Suspended from error
+
+    def _note_failure(self, error: FunkError) -> None:
+        """The proxy has ended the attempt, or is gone."""
+        self.error = self.error or error
+        self._session.failure = self._session.failure or error
+
+    def _interrupt(self, error: FunkError) -> NoReturn:
+        self._note_failure(error)
+        self.abort(error)
 
     @contextmanager
     def _or_abort(self) -> Iterator[None]:
@@ -177,10 +191,10 @@ class Attempt:
         with self._branches.opened():
             yield
 
-    async def _idle(self, name: str, since: float, is_due: Callable[[], bool] = bool, lost: Future[None] | None = None) -> None:
+    async def _idle(self, name: str, is_due: Callable[[], bool] = bool, lost: Future[None] | None = None) -> None:
         """Returns when the pending step or wait should ask again. Ends the attempt if all are pending."""
         session, due = self._session, self._due
-        is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._task
+        is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._forks.main
 
         def is_idle() -> bool:
             if is_branch and not self._has_returned and time.monotonic() < self._branches.active_at + BRANCH_TIME:
@@ -195,7 +209,7 @@ class Attempt:
 
         self._branches.notify(pending=1)
         try:
-            while (changed := self._branches.next_change()) and not (self.error or session.is_waiting):
+            while (changed := self._branches.next_change()) and not (self.error or session.is_waiting or due.is_closed):
                 self._check_wanted(lost)
                 if name in due.names and may_ask():
                     return
@@ -204,11 +218,9 @@ class Attempt:
                     await shielded(self._suspend_if(is_idle))
                 elif is_due() and (may_ask() or not session.tries):
                     return
-                elif due.is_closed and time.monotonic() >= since + POLL_INTERVAL and may_ask():
-                    return
                 else:
                     due.watch()
-                    is_notified = not (due.is_closed or name in due.names or is_due() or self._branches.are_all_pending)
+                    is_notified = not (name in due.names or is_due() or self._branches.are_all_pending)
                     await pause(60 if is_notified else POLL_INTERVAL, changed)
             raise Suspended
         finally:
@@ -230,6 +242,9 @@ class Attempt:
         self, name: str, action: Action, model: Any, options: Options = NO_OPTIONS, *, is_update: bool = False, lost: Future[None] | None = None
     ) -> Any:
         """In a thread, the future `lost` takes the place of a cancellation."""
+        # A race looks after its own tasks.
+        note_caller = self.forks.note_caller if lost is None else bool
+        note_caller()
         with self._lock:
             permit, self._permit = self._permit, None
         if self._branches.is_turn_free and not self.error and (data := self._take_replayed(name)) is not None:
@@ -244,21 +259,30 @@ class Attempt:
                 if options.limit:
                     self._check_may_queue(name)
                 self._steps.add(name)
-                self._replayed_errors.discard(name)
+            outcome = None
             try:
                 async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
-                    data = await self._outcome(name, path, action, model, options, lost, permit)
+                    if isinstance(outcome := await self._outcome(name, path, action, model, options, lost, permit), Failure):
+                        await (pause(CUT_OFF_TIME, lost) if isinstance(outcome.error, CutOff) else self._branches.await_earlier_errors(outcome.at))
+                        raise outcome.error
                 self._replay.note_ended("steps", name)
-                return self.decode(model, data, has_version=True, migrate=options.migrate)
+                return self.decode(model, outcome, has_version=True, migrate=options.migrate)
             except (Exception, asyncio.CancelledError) as error:
+                # Others may have begun to await the task meanwhile.
+                note_caller()
                 self._raised.pop(name, None)
                 self._raised[name] = error
-                if isinstance(error, asyncio.CancelledError) and name not in self._recorded:
+                # The proxy knows the losers of a race.
+                if isinstance(error, asyncio.CancelledError) and outcome is None and lost is None:
                     self._session.cancellations.append(operation("PUT", f"{path}/error", store_error(CutOff(f"the step {name} was cancelled"))))
                 raise
             finally:
                 self._steps.remove(name)
-                self._recorded.discard(name)
+
+    @property
+    def forks(self) -> Forks:
+        """Those of the running code."""
+        return own.forks if isinstance(own := self._session.current, Try) else self._forks
 
     def _check_may_queue(self, name: str) -> None:
         if isinstance(outer := self._session.current, Try):
@@ -298,7 +322,7 @@ class Attempt:
         is_plain = options is NO_OPTIONS and nested_operations.get() is None and len(name) <= MAX_NAME_BYTES
         return is_plain and self._branches.is_alone and self._session.is_settled and not self._raised and self._replay.is_new(name)
 
-    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes:
+    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes | Failure:
         """Tries the step until it has a result, or an error that the job gets."""
         session = self._session
         begin = f"{path}?errors=true&tries=true" + (options.limit._query() if options.limit else "")
@@ -325,14 +349,11 @@ class Attempt:
             finally:
                 await self._close(own)
             if failure:
-                raised, at = failure
-                await self._branches.await_earlier_errors(at)
-                raise raised
+                return failure
             reply = await self._begin(begin, lost, is_repeated=True)
         if reply["status"] == FAILED:
-            self._recorded.add(name)
-            self._replayed_errors.add(name)
-            raise await self._stored_error(body_of(reply), lost)
+            with self._or_abort(), session.reading():
+                return Failure(load_error(body_of(reply)), time_of_error(body_of(reply)))
         return body_of(reply)
 
     async def _begin(self, path: str, lost: Future[None] | None, *, is_repeated: bool = False) -> Reply:
@@ -344,12 +365,24 @@ class Attempt:
         nested: list[None] = []
         token = nested_operations.set(nested)
         try:
-            return await own.run_action(action, timeout, lost)
+            result = await own.run_action(action, timeout, lost)
+            if own.forks.is_used:
+                await self._await_nested(own.forks, lost)
+            return result
         finally:
             nested_operations.reset(token)
             # An abandoned action may be inside a pending operation.
             if nested:
                 self._wake(self._steps.copy())
+
+    async def _await_nested(self, forks: Forks, lost: Future[None] | None) -> None:
+        """Lets the steps end that an action has not awaited. Their errors become the try's."""
+        await forks.let_start(0)
+        while not forks.have_ended:
+            await pause(_forks.POLL_INTERVAL, lost)
+            _check_in_race(lost)
+        if error := forks.take_error():
+            raise error
 
     def _shares_transaction(self) -> bool:
         """Whether the open transaction of the job's own code may have changes of the only running try."""
@@ -367,8 +400,8 @@ class Attempt:
         if reply["status"] == CONFLICT:
             raise StepConflict(f"the step {own.name!r} has changed the entity, but what it had read is outdated; use update_once()")
 
-    async def _fail(self, own: Try, error: Exception, options: Options, lost: Future[None] | None) -> tuple[Exception, float] | None:
-        """Reports the error of a try. Returns what the job gets and when it has occurred, or None if the step is retried."""
+    async def _fail(self, own: Try, error: Exception, options: Options, lost: Future[None] | None) -> Failure | None:
+        """Reports the error of a try. Returns None if the step is retried."""
         session = self._session
         if session.is_waiting:
             raise Suspended
@@ -387,12 +420,11 @@ class Attempt:
             if (await self._send(own, own.report(report)))["status"] == PENDING:
                 return None
             _end_race(lost)
-        self._recorded.add(own.name)
-        return self._copy(error, stored) if self._is_strict else error, time_of_error(stored)
+        return Failure(self._copy(error, stored), time_of_error(stored))
 
     def _copy(self, error: Exception, stored: bytes) -> Exception:
         """The error as later attempts get it."""
-        copy = load_error(stored, is_strict=True).with_traceback(error.__traceback__)
+        copy = load_error(stored).with_traceback(error.__traceback__)
         # The limits of a stored error may have dropped a nested `GiveUp`.
         if reason_to_give_up(error) and not reason_to_give_up(copy):
             return error
@@ -427,27 +459,18 @@ class Attempt:
 
     async def _ask_again(self, name: str, path: str, lost: Future[None] | None) -> Reply:
         """Asks for the retry of a step, once that may be due."""
-        since = time.monotonic()
         try:
             # The step that is watching may need the turn.
             if not self._branches.has_turn:
                 with self._branches.pending():
                     await beside(self._watching.acquire(name, unless=lambda: name in self._due.names or self._is_abandoned(lost)))
-            await self._idle(name, since, lost=lost)
+            await self._idle(name, lost=lost)
             return await self._begin(path, lost, is_repeated=True)
         finally:
             self._watching.release(name)
 
-    async def _stored_error(self, stored: bytes, lost: Future[None] | None) -> Exception:
-        with self._or_abort(), self._session.reading():
-            error, at = load_error(stored, is_strict=self._is_strict), time_of_error(stored)
-        if isinstance(error, CutOff):
-            await pause(CUT_OFF_TIME, lost)
-        else:
-            await self._branches.await_earlier_errors(at)
-        return error
-
     async def wait(self, resource: str, name: str, after: str | None) -> Reply:
+        self.forks.note_caller()
         with self._opened():
             return await self._await_outcome(resource, name, after)
 
@@ -478,7 +501,7 @@ class Attempt:
                     if (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] != PENDING:
                         _end_race(lost)
                         break
-                await self._idle(WAIT, time.monotonic(), is_due := is_due or start())
+                await self._idle(WAIT, is_due := is_due or start())
         except (asyncio.CancelledError, FunkError):
             # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
             self._replay.stop()
@@ -494,6 +517,7 @@ class Attempt:
 
     async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner. One that is a step has its result as `value`."""
+        self.forks.note_caller()
         # The race counts as open until its losers have ended. One that backs off could otherwise suspend the attempt.
         with self._opened():
             winner = await self._run_race(name, sources, steps, after)
@@ -518,7 +542,6 @@ class Attempt:
             self._branches.notify(opened=-1)
 
         def start() -> Callable[[], bool]:
-            self._recorded |= steps.keys()
             for step in steps:
                 # Counted from now, because its task or thread may be slow to start.
                 self._branches.notify(opened=1)
@@ -552,28 +575,47 @@ class Attempt:
         """Returns when the handler and all steps have ended, or the job waits."""
         try:
             await self._run_handler(handler)
-            await self.drained()
+            await self._await_forks()
         finally:
             self._due.close()
+            self._session.on_conflict = None
         # Once it waits, nothing that the handler does counts.
         if self.error and not self._session.is_waiting:
             await self._report(self.error, may_give_up)
 
     async def _run_handler(self, handler: Awaitable[object]) -> None:
         session = self._session
-        self._task = asyncio.current_task()
+        self._forks.main = asyncio.current_task()
         try:
             await handler
             self._has_returned = True
-        except asyncio.CancelledError:
-            raise
         except BaseException as raised:
-            self.error = self.error or raised
+            if isinstance(raised, asyncio.CancelledError) and session.cancelled.is_set():
+                raise
+            # Any other cancellation has come from the job's own code, so the attempt counts.
+            self.error = self.error or (raised if isinstance(raised, Exception | KeyboardInterrupt) else as_exception("the job", raised))
             self._branches.notify()
             # No running step may commit what the handler has left.
             async with self._branches.turn():
                 if session.tries and session.is_used_without_context and session.has_changes():
                     session.failure = FunkError(500, "the job has failed while a step shared its changes")
+
+    async def _await_forks(self) -> None:
+        """Lets the steps end that the job has not awaited. Their errors become the job's."""
+        forks, returned_at = self._forks, time.monotonic()
+        if self._has_returned:
+            await forks.let_start(BRANCH_TIME)
+        while True:
+            await self.drained()
+            if self.error or self._session.is_waiting:
+                return
+            if forks.have_ended:
+                break
+            if time.monotonic() > max(returned_at, self._branches.active_at) + FORK_TIME:
+                self.error = RuntimeError("the job has returned, but a task or thread that has run its steps does not end; await or cancel it")
+                return
+            await pause(_forks.POLL_INTERVAL)
+        self.error = forks.take_error()
 
     async def _report(self, error: BaseException, may_give_up: bool) -> None:
         """Tells the proxy which errors of steps have ended the attempt. Raises the error unless the job gives up."""
@@ -584,9 +626,6 @@ class Attempt:
             # The branches that the error has cancelled run again with it.
             if any(own is cause for cause in causes(error)) or (unhandled and isinstance(own, asyncio.CancelledError)):
                 unhandled.append(name)
-        if not (reason or self._is_strict) and (replayed := self._replayed_errors.intersection(unhandled)):
-            advice = "classify the error inside the step, and set strict_jobs=True to find such differences in tests"
-            logger.warning("a job of the kind %s ends with the stored error of the step %r, which it may have handled before; %s", session.kind_name, min(replayed), advice)
         reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if reason or not session.cancelled.is_set()]
         if reason:
             reports.append(operation("POST", "/fail" + "?keep=true" * isinstance(error, Unstorable), reason.encode(errors="replace")))

@@ -14,12 +14,11 @@ WAIT = ""
 
 
 class Due:
-    def __init__(self, session: Session, on_change: Callable[[Iterable[str]], None]) -> None:
+    def __init__(self, session: Session, on_change: Callable[[Iterable[str]], None], on_error: Callable[[FunkError], None]) -> None:
         # What the proxy has named, and has not asked again since.
         self.names: set[str] = set()
-        # Whether the pending operations must poll instead.
         self.is_closed = False
-        self._session, self._on_change = session, on_change
+        self._session, self._on_change, self._on_error = session, on_change, on_error
         self._lock = threading.Lock()
         self._request: Future[None] | None = None
 
@@ -34,9 +33,9 @@ class Due:
         try:
             due = await _wire.arun(self._session.read_due())
             names = [*due["steps"], *[WAIT] * due["wait"]]
-        except FunkError:
-            # If the attempt has ended, the next poll reports why.
+        except FunkError as error:
             self.is_closed = True
+            self._on_error(error)
         with self._lock:
             self.names.update(names)
             self._request = None

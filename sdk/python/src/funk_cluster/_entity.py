@@ -237,7 +237,10 @@ class BaseEntity(View[V]):
         self._session.write("DELETE", named("timers", name))
 
     def set_expiry(self, *, after: float | timedelta | None = None, at: datetime | None = None) -> None:
-        """Sets when the entity is deleted: `after` some seconds or a `timedelta`, or `at` a `datetime`."""
+        """Sets when the entity is deleted: `after` some seconds or a `timedelta`, or `at` a `datetime`.
+
+        At that time its running jobs are aborted. It stays until they have ended, and while it has a kept job or unread signals.
+        """
         self._session.write("PUT", f"/expiry?{_when(after, at)}")
 
     def cancel_expiry(self) -> None:
@@ -251,11 +254,14 @@ class BaseEntity(View[V]):
 
         The delay after a failure doubles from `backoff` (0.1 s) to `max_backoff` (300 s). After `attempts` failures it fails for good.
         A job that starts itself anew keeps the signals and events that it has not consumed. A job that is in `on_job_failed` finishes that first.
+
+        A running job that this replaces is first compensated by `on_job_failed`, if the kind has that. For a kept job the transaction fails:
+        call `resume_job`, or `cancel_job` first.
         """
         self._start_job(name, retry_policy({"attempts": attempts, "backoff": backoff, "max_backoff": max_backoff}))
 
     def ensure_job(self, name: str, **retries: Unpack[Retries]) -> None:
-        """Starts a job as `start_job` does, unless it is running."""
+        """Starts a job as `start_job` does, unless it is running or kept."""
         self._start_job(name, retry_policy(retries) | {"replace": "false"})
 
     def _start_job(self, name: str, policy: dict[str, str]) -> None:
@@ -268,7 +274,7 @@ class BaseEntity(View[V]):
         self._session.write("PUT", new_name("jobs", name) + (query(policy) if policy else ""))
 
     def cancel_job(self, name: str) -> None:
-        """Ends the job without running `on_job_failed`."""
+        """Ends the job without running `on_job_failed`, and discards its steps, also if it is kept."""
         self._session.write("DELETE", named("jobs", name))
 
     def abort_job(self, name: str, reason: str) -> None:
@@ -372,7 +378,7 @@ class Entity(BaseEntity[V], Snapshot[V]):
         The result has the type `reply`, or else the one that the message declares with `Call`, or else that of the handler's annotation.
         The other entity commits by itself, whatever becomes of this transaction.
 
-        If a message, timer, call, step or request with an `Idempotency-Key` runs again, its calls take effect once. A call whose message
+        If a message, timer, call, job, step or request with an `Idempotency-Key` runs again, its calls take effect once. A call whose message
         then differs fails with 422. Anywhere else, pass an `idempotency_key`, which lasts for --keep-idempotency-keys (10 minutes).
         """
         _wire.check_may_block()

@@ -1,6 +1,5 @@
 """The exceptions of jobs, and the form in which those of steps are stored."""
 
-import functools
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,12 +9,10 @@ from decimal import Decimal
 from email.message import Message
 from enum import Enum
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn
 from uuid import UUID
 
 from pydantic_core import PydanticCustomError, ValidationError
-
-from ._tasks import logger
 
 MAX_STORED_BYTES = 16 << 10
 MAX_MESSAGE_CHARACTERS = 2000
@@ -26,8 +23,6 @@ MAX_DEPTH = 6
 TEXTS: dict[str, Any] = {"Decimal": Decimal, "UUID": UUID, "date": date.fromisoformat, "datetime": datetime.fromisoformat}
 # Two fields of a stored object that are no attributes.
 DROPPED, RETRY_AFTER = "__dropped__", "__retry_after__"
-# Only in memory: marks an object that a strict kind has loaded.
-STRICT = "__strict__"
 MAX_DROPPED_NAMES = 20
 MAX_NAME_BYTES = 40
 # The properties of HTTPX and Requests that follow from a response's status.
@@ -77,28 +72,41 @@ def reason_to_give_up(error: BaseException) -> str | None:
     return next((str(cause).strip() or "the job gave up" for cause in causes(error) if isinstance(cause, GiveUp)), None)
 
 
-@functools.lru_cache(maxsize=256)
-def _warn_once(what: str) -> None:
-    logger.warning("%s %s; set strict_jobs=True to find such differences in tests", what, ADVICE)
+def as_exception(subject: str, error: BaseException) -> Exception:
+    """For what is no `Exception`, and would pass for a cancellation or stop the server."""
+    wrapped = RuntimeError(f"{subject} raised {error!r}")
+    wrapped.__cause__ = error
+    return wrapped
 
 
-def _report_missing(what: str, is_strict: bool) -> None:
+def describe(error: BaseException) -> str:
+    """For operators. The text of a group only counts its members, so this names each distinct one."""
+    if not isinstance(error, BaseExceptionGroup):
+        return f"{type(error).__name__}: {error}".removesuffix(": ")
+    return f"{type(error).__name__}: {error.message}: {'; '.join(dict.fromkeys(map(describe, _members(error))))}"
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from _members(member)
+    else:
+        yield error
+
+
+def _missing(what: str) -> NoReturn:
     """Raises no `AttributeError` or `KeyError`, which a default value would hide."""
-    if is_strict:
-        raise RuntimeError(f"{what} {ADVICE}")
-    _warn_once(what)
+    raise RuntimeError(f"{what} {ADVICE}")
 
 
 class StoredObject(SimpleNamespace):
     """What is kept of an attribute that is an object."""
 
     def __getattr__(self, name: str) -> Any:
-        is_strict = STRICT in vars(self)
-        # A property of the original's class is missing too, although it was not dropped.
-        if name not in vars(self).get(DROPPED, ()) and (name.startswith("_") or not is_strict):
+        if name.startswith("_"):
             raise AttributeError(f"the attribute {name!r} {ADVICE}")
-        _report_missing(f"the attribute {name!r}", is_strict)
-        return None
+        # A property of the original's class is missing too, although it was not dropped.
+        _missing(f"the attribute {name!r}")
 
 
 class StoredResponse(StoredObject):
@@ -114,13 +122,12 @@ class StoredResponse(StoredObject):
 class StoredHeaders(Mapping[str, str]):
     """Only `Retry-After` is kept, because other headers may have secrets."""
 
-    def __init__(self, retry_after: str | None, is_strict: bool) -> None:
+    def __init__(self, retry_after: str | None) -> None:
         self._headers = {} if retry_after is None else {"retry-after": retry_after}
-        self._is_strict = is_strict
 
     def __getitem__(self, name: str) -> str:
         if name.lower() != "retry-after":
-            _report_missing(f"the header {name!r}", self._is_strict)
+            _missing(f"the header {name!r}")
         return self._headers[name.lower()]
 
     def __iter__(self) -> Iterator[str]:
@@ -186,27 +193,25 @@ def _dropped(fields: Mapping[str, Any], packed: Mapping[str, Any], earlier: Iter
     return [name for name in names if len(name.encode(errors="replace")) <= MAX_NAME_BYTES][:MAX_DROPPED_NAMES]
 
 
-def _unpack(packed: Any, is_strict: bool) -> Any:
+def _unpack(packed: Any) -> Any:
     match packed:
         case ["enum", model, name]:
             return getattr(_find(Enum, model), name)
         case ["bytes", text]:
             return text.encode("latin-1")
         case ["list" | "tuple" as tag, *items]:
-            return (list if tag == "list" else tuple)(_unpack(item, is_strict) for item in items)
+            return (list if tag == "list" else tuple)(_unpack(item) for item in items)
         case ["object", fields] if RETRY_AFTER in fields:
-            return StoredHeaders(fields[RETRY_AFTER], is_strict)
+            return StoredHeaders(fields[RETRY_AFTER])
         case ["dict" | "object" | "response" as tag, fields]:
-            members = {name: _unpack(item, is_strict) for name, item in fields.items()}
+            members = {name: _unpack(item) for name, item in fields.items()}
             if tag == "dict":
                 return members
             for name in members.get(DROPPED, ()):
                 members.pop(name, None)
-            if is_strict:
-                members[STRICT] = True
             return (StoredObject if tag == "object" else StoredResponse)(**members)
         case ["error", fields]:
-            return _unpack_error(fields, is_strict)
+            return _unpack_error(fields)
         case [tag, text]:
             return TEXTS[tag](text)
     return packed
@@ -241,27 +246,22 @@ def _pack_error(error: BaseException, depth: int) -> dict[str, Any]:
     }
 
 
-def _unpack_error(stored: dict[str, Any], is_strict: bool) -> Exception:
-    text, arguments = stored["text"], tuple(_unpack(argument, is_strict) for argument in stored["args"])
+def _unpack_error(stored: dict[str, Any]) -> Exception:
+    text, arguments = stored["text"], tuple(_unpack(argument) for argument in stored["args"])
     dropped = stored.get("dropped", [])
-    if not is_strict:
-        # Only a subclass could notice a read, and a working program may compare the class.
-        for name in dropped:
-            _warn_once(f"the attribute {name!r} of {stored['classes'][0]}")
-        dropped = []
 
     def build(model: Any) -> Exception:
         # Without `__init__`, whose parameters are not known. Pydantic's errors can only be made in its own way.
         title, lines = stored.get("validation") or (text, [])
         details = [{"type": PydanticCustomError(code, message), "loc": tuple(path), "input": None} for code, path, message in lines]
         error: Exception = model.from_exception_data(title, details) if hasattr(model, "from_exception_data") else model.__new__(model, *arguments)
-        fields = {name: _unpack(value, is_strict) for name, value in stored["fields"].items() if name not in dropped}
-        for name, value in (fields | {"args": arguments, "__cause__": _unpack(stored["cause"], is_strict)}).items():
+        fields = {name: _unpack(value) for name, value in stored["fields"].items() if name not in dropped}
+        for name, value in (fields | {"args": arguments, "__cause__": _unpack(stored["cause"])}).items():
             BaseException.__setattr__(error, name, value)
         return error
 
     def guard(name: str) -> property:
-        return property(lambda _: _report_missing(f"the attribute {name!r}", is_strict))
+        return property(lambda _: _missing(f"the attribute {name!r}"))
 
     members = {"_replayed": True, "__str__": lambda _: text, DROPPED: dropped} | {name: guard(name) for name in dropped}
     for model in filter(None, (_find(Exception, name) for name in stored["classes"])):
@@ -275,18 +275,18 @@ def _unpack_error(stored: dict[str, Any], is_strict: bool) -> Exception:
 
 def store_error(error: BaseException) -> bytes:
     """A line for operators, and then JSON."""
-    line = " ".join(f"{type(error).__name__}: {error}"[:MAX_LINE_CHARACTERS].split())
+    line = " ".join(describe(error)[:MAX_LINE_CHARACTERS].split())
     packed = (_pack_error(error, depth) | {"at": time.time()} for depth in (MAX_DEPTH, 0))
     forms = (f"{line}\n{json.dumps(one, ensure_ascii=False)}".encode(errors="replace") for one in packed)
     return next(form for form in forms if len(form) <= MAX_STORED_BYTES)
 
 
-def load_error(stored: bytes, *, is_strict: bool = False) -> Exception:
+def load_error(stored: bytes) -> Exception:
     """An exception of the same class, or of the nearest base class that the program still has.
 
-    An attribute that was dropped is None, and causes a warning. With `is_strict`, reading it raises an error.
+    Reading an attribute that was dropped raises an error.
     """
-    return _unpack_error(json.loads(stored.partition(b"\n")[2]), is_strict)
+    return _unpack_error(json.loads(stored.partition(b"\n")[2]))
 
 
 def time_of_error(stored: bytes) -> float:

@@ -1,18 +1,19 @@
 """Jobs: entities with steps and waits."""
 
+import functools
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Unpack, overload
+from typing import Any, Unpack, cast, overload
 
 from ._attempt import TIMED_OUT, Action, Attempt, NotYet
 from ._branches import beside, complete
 from ._entity import AsyncEntity, BaseEntity, Entity
 from ._errors import JobFailed
 from ._keys import Key
-from ._kind import Kind
+from ._kind import F, Kind
 from ._outcomes import ask_outcome, result_of
 from ._schema import Migrate
 from ._session import Session
@@ -54,6 +55,18 @@ def _complete(work: Coroutine[Any, Any, T]) -> T:
     with closing(work):
         check_may_block()
         return complete(work)
+
+
+def _must_be_awaited(method: F) -> F:
+    """Python only warns of a coroutine that is never awaited, and the job would succeed without that step."""
+
+    @functools.wraps(method)
+    def call(job: "AsyncJob", *arguments: Any, **keywords: Any) -> Any:
+        work = method(job, *arguments, **keywords)
+        job._attempt.forks.note_call(arguments[0] if arguments else keywords["name"], work)
+        return work
+
+    return cast(F, call)
 
 
 class BaseJob(BaseEntity[V]):
@@ -127,6 +140,8 @@ class Job(BaseJob[V], Entity[V]):
 
     Each step, wait and sleep has a name of its own, and commits the open transaction. They raise only the exceptions of your own actions.
     To wait, or after any other error, they end the attempt with an exception that `except Exception` does not catch. `finally` blocks run.
+
+    Changes, messages and calls outside steps take effect once, however often the job starts again.
     """
 
     # A result that does not fit its model becomes `object`, so that its use is an error.
@@ -142,7 +157,7 @@ class Job(BaseJob[V], Entity[V]):
         An action that fails or is cut off runs again with the same id: pass that to the outside service as an idempotency key.
         Each try is a transaction: its changes of the entity are committed with its result, and discarded on any other outcome.
 
-        If the job catches the action's exception and continues, later attempts get that exception, and do not run the action.
+        The job gets a stored copy of the action's exception. If it catches that and continues, later attempts get the same, and do not run the action.
 
         - With `attempts`, `backoff` or `max_backoff` the step is retried by itself, and raises only the exception of its last try.
         - `retry(error, try_number)` also makes it retry. It returns False to stop, True for the usual backoff, or a delay.
@@ -239,6 +254,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     async def step(self, name: str, action: Callable[[str], Awaitable[T]], model: Any = Any, **options: Unpack[StepOptions]) -> T: ...
     @overload
     async def step(self, name: str, action: Callable[[str], T], model: Any = Any, **options: Unpack[StepOptions]) -> T: ...
+    @_must_be_awaited
     async def step(self, name: str, action: Callable[[str], Any], model: Any = Any, **options: Unpack[StepOptions]) -> Any:
         """Runs `action(id)` and stores its result, or returns the stored one. Give the result's `model` unless it is plain JSON.
 
@@ -250,6 +266,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     async def update_once(self, name: str, change: Callable[[V], Awaitable[T]], model: Any = Any, *, migrate: Migrate | None = None) -> T: ...
     @overload
     async def update_once(self, name: str, change: Callable[[V], T], model: Any = Any, *, migrate: Migrate | None = None) -> T: ...
+    @_must_be_awaited
     async def update_once(self, name: str, change: Callable[[V], Any], model: Any = Any, *, migrate: Migrate | None = None) -> Any:
         """A step that calls `change(value)` with the entity's value, and stores its result.
 
@@ -285,6 +302,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     async def wait_for(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
     @overload
     async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    @_must_be_awaited
     async def wait_for(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
         """The signal of this name, or None if `timeout` has passed first. It counts from the first attempt that gets here."""
         return await self._wait("waits", name, model, timeout)
@@ -293,14 +311,17 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
     async def next_event(self, name: str, model: type[T], *, timeout: Duration | None = None) -> T | None: ...
     @overload
     async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any: ...
+    @_must_be_awaited
     async def next_event(self, name: str, model: Any = Any, *, timeout: Duration | None = None) -> Any:
         """The next event of this name, or None if `timeout` has passed first. Call it in a loop."""
         return await self._wait("events", name, model, timeout)
 
+    @_must_be_awaited
     async def sleep(self, name: str, duration: Duration) -> None:
         """Waits for a time. A number is in seconds."""
         await self._wait("sleeps", name, None, duration)
 
+    @_must_be_awaited
     async def race(self, name: str, *, signals: Names = (), events: Names = (), steps: Actions | None = None, timeout: Duration | None = None) -> Winner | None:
         """The first of these signals, events and steps, or None after `timeout`. Later attempts get the same.
 
@@ -308,6 +329,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         """
         return await self._race(name, signals, events, steps or {}, timeout)
 
+    @_must_be_awaited
     async def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
         """A step that waits for another job of any entity, and returns its result or raises `JobFailed`.
 

@@ -55,8 +55,7 @@ class Kind(Generic[V_co]):
 
     `key` converts a key, as `int`, `UUID` or `str.lower` do, or raises. Any spelling but that of its result fails with 404.
 
-    With `strict_jobs`, a job gets the stored copy of a step's exception at once, so that a replay cannot take another path. Signals that a job
-    leaves unread without an `on_unread` handler are reported, and fail a test. Set it for each new kind that has jobs.
+    With `strict_jobs`, a test fails if a job leaves a signal unread, and the kind has no `on_unread` handler.
 
     Type checkers infer `Kind[Order]` from a class. For a union, write `Kind[Draft | Placed]("order", Draft | Placed)`.
     """
@@ -128,8 +127,9 @@ class Kind(Generic[V_co]):
 
         The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
 
-        Raise `version` when waiting jobs must tell the new code from the old. `job.version` is the one under which a job began, and a step's
-        `migrate` converts its older results. An older program leaves the jobs of a newer version alone.
+        Raise `version` when waiting jobs must tell the new code from the old. A new or renamed step needs that, if waiting jobs have passed its place.
+        `job.version` is the one under which a job began, and a step's `migrate` converts its older results.
+        An older program leaves the jobs of a newer version alone.
 
         With `mark_steps=False`, a plain step that follows another costs one request and one commit. `begun` then reports every step as begun.
         """
@@ -146,7 +146,8 @@ class Kind(Generic[V_co]):
     def on_job_failed(self, handler: Handler) -> Handler:
         """Registers `handler(job, reason)`, which continues any job that has failed for good. It shares its steps, and cannot give up.
 
-        Without such a handler, a job that runs out of attempts is kept, so that it can be resumed. With one, call `keep_steps` for that.
+        A job that runs out of attempts is kept, so that it can be resumed, unless this handler runs a step or commits a change for it.
+        Call `keep_steps` to keep it all the same, or `cancel_job` to discard it.
         """
         return self._registrar("failure", "of a job")(handler)
 

@@ -1,6 +1,7 @@
 """Gives the work of a `ThreadPoolExecutor` the cause of the handler that submits it, so that its calls take effect once.
 
 A pool copies no context, and its thread cannot tell a handler's work from background work. Only `submit` can, so it is wrapped.
+It also tells a job or a try of the work that it submits.
 """
 
 import concurrent.futures
@@ -10,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from . import _running
+from ._forks import PoolWork
 
 
 @functools.cache
@@ -21,8 +23,13 @@ def pass_on_causes() -> None:
     @functools.wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
         origin = _running.origin()
-        if (origin.session or origin.causes) and not isinstance(pool, isolated):
-            function = functools.partial(_running.run_for, origin, function)
-        return original(pool, function, *arguments, **keywords)
+        if not (origin.session or origin.causes) or isinstance(pool, isolated):
+            return original(pool, function, *arguments, **keywords)
+        function = functools.partial(_running.run_for, origin, function)
+        if not ((own := origin.step or origin.session) and (forks := own.forks)):
+            return original(pool, function, *arguments, **keywords)
+        work = PoolWork()
+        forks.note_submitted(future := original(pool, work.run, function, *arguments, **keywords), work)
+        return future
 
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign, assignment]

@@ -14,6 +14,7 @@ from ._attempt import Attempt
 from ._caller import caller_of
 from ._endpoints import endpoints_of
 from ._entity import AsyncEntity, Entity
+from ._errors import describe
 from ._job import AsyncJob, Job
 from ._kind import Handler, Kind
 from ._messages import Envelope, declared_reply, pack_reply
@@ -91,7 +92,7 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
             return Reply(error.status if 400 <= error.status < 600 else 500, error.message.encode(errors="replace"), added)
         # This becomes the reason of its failure, and reaches no client.
         if session.caller == "job":
-            return Reply(500, f"{type(error).__name__}: {error}".encode(errors="replace"))
+            return Reply(500, describe(error).encode(errors="replace"))
         return Reply(500, f"the handler raised {type(error).__name__}; see the program's log".encode())
     finally:
         session.close()

@@ -19,6 +19,7 @@ from ._caller import caller_of
 from ._codec import Codec, dump, load
 from ._connections import Request
 from ._errors import causes
+from ._forks import Forks
 from ._kind import DEFAULT_KIND, Kind
 from ._read_back import has_generated_default
 from ._rows import Rows
@@ -98,8 +99,12 @@ class Session:
         self.is_waiting = False
         # The tries of a job's steps that are running.
         self.tries: set[Try] = set()
-        # Whether the branches of a job share this URL. One that is cancelled must then not fail the others.
-        self.has_branches = False
+        # Only in a job. Its branches share this URL, so one that is cancelled must not fail the others.
+        self.forks: Forks | None = None
+        # Only in a job: ends the attempt once the proxy has, so that the job cannot catch that.
+        self.on_conflict: Callable[[FunkError], None] | None = None
+        # Only in a job whose own code has read the value: what the attempt has last found stored.
+        self.last_read: bytes | None | EllipsisType = ...
         # The operations that tell the proxy of cancelled steps and waits. They precede the next commit.
         self.cancellations: list[str] = []
         self.planned_time: float | None = None
@@ -155,7 +160,7 @@ class Session:
         session.caller = caller_of(header)
         session.headers, session.is_safe, session.traceparent = {}, method in SAFE_METHODS, header("traceparent") or None
         session.kind_name, session.attempt = header("funk-kind") or DEFAULT_KIND, int(header("funk-attempt") or 1)
-        session.has_cause = session.caller in ("timer", "message", "call") or method in ("PUT", "DELETE") or bool(method and header("idempotency-key"))
+        session.has_cause = session.caller in ("timer", "message", "call", "job") or method in ("PUT", "DELETE") or bool(method and header("idempotency-key"))
         if session.caller == "timer" and header("funk-planned"):
             session.planned_time = float(header("funk-planned"))
         session.kind, session.kinds = kinds.get(session.kind_name), kinds
@@ -169,6 +174,11 @@ class Session:
         """The session of the running code. In the action of a step, that is its try."""
         own = _running.step_try.get()
         return own if own and own.job is self else self
+
+    @property
+    def root(self) -> "Session":
+        """For a try, the session of its job."""
+        return self
 
     @property
     def schema(self) -> Schema:
@@ -274,7 +284,7 @@ class Session:
     async def arun_for_thread(self, steps: Steps[T]) -> T:
         """Leaves the callbacks to `run`, which holds a lock that they may need."""
         async with self._async_lock:
-            return await (_wire.arun_whole(steps, self._is_stopped) if self.has_branches else _wire.arun(steps))
+            return await (_wire.arun_whole(steps, self._is_stopped) if self.forks else _wire.arun(steps))
 
     def after_commit(self, function: Callable[[], object]) -> None:
         self._use()
@@ -335,7 +345,10 @@ class Session:
         else:
             self._use()
         replies = yield from self._send([operation("GET", path) for path in paths], is_snapshot)
-        return [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(replies) - len(paths) :]]
+        found = [None if reply["status"] == 404 else body_of(reply) for reply in replies[len(replies) - len(paths) :]]
+        if self.forks and paths in (("",), ("/snapshot",)) and (self.root is self or self.root.last_read is not ...):
+            self.root.last_read = found[0]
+        return found
 
     def write_now(self, method: str, path: str, body: bytes = b"") -> Steps[dict[str, Any]]:
         """For a write whose reply the program needs."""
@@ -562,7 +575,11 @@ class Session:
 
     def _read_for_revert(self) -> Steps[None]:
         """Only the stored value tells whether one that was set without a read may be reverted."""
-        if self._tracked and self._stored is ... and self.schema.revert:
+        if not (self._tracked and self._stored is ... and self.schema.revert):
+            return
+        # The proxy rejects a job's write if the value has changed since its last read. A further read would hide that change (rule W25).
+        self._stored = self.root.last_read
+        if self._stored is ...:
             self.is_locked = True
             [reply] = yield from self._call([operation("GET", "")])
             self._stored = None if reply["status"] == 404 else body_of(reply)
@@ -600,6 +617,8 @@ class Session:
             yield
         except FunkError as error:
             self.failure = error
+            if error.status == 409 and (end_attempt := self.root.on_conflict):
+                end_attempt(error)
             raise
         except BaseException:
             self.failure = FunkError(500, "a call was cancelled, so its changes may be missing; roll back")

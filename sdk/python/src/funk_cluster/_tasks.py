@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from types import FrameType
 from typing import Any
 
+from ._errors import as_exception
 from ._wire import T, is_in_event_loop
 
 logger = logging.getLogger("funk_cluster")
@@ -62,14 +63,20 @@ def start_thread(function: Callable[..., T], *arguments: Any) -> Future[T]:
         except Exception as error:
             future.set_exception(error)
         except BaseException as error:
-            future.set_exception(RuntimeError(f"the handler raised {error!r}"))
+            future.set_exception(as_exception("the handler", error))
 
     threading.Thread(target=contextvars.copy_context().run, args=(run,), daemon=True).start()
     return future
 
 
 async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
-    return await asyncio.wrap_future(start_thread(function, *arguments))
+    """Raises the function's own exception. A future of asyncio would replace a `TimeoutError` by a new one, and rejects `StopIteration`."""
+    ended: Future[None] = Future()
+    ended.set_running_or_notify_cancel()
+    outcome = start_thread(function, *arguments)
+    outcome.add_done_callback(lambda _: ended.set_result(None))
+    await asyncio.wrap_future(ended)
+    return outcome.result()
 
 
 class Shutdown:

@@ -11,9 +11,10 @@ from typing import Any
 
 from . import _running, _wire
 from ._connections import Request
-from ._errors import StepTimeout
+from ._errors import StepTimeout, as_exception, causes
+from ._forks import Forks
 from ._rows import Rows
-from ._session import Session
+from ._session import Session, Suspended
 from ._tasks import cancel_and_abandon, start_thread
 from ._wire import FunkError, Steps, exchange, operation
 
@@ -30,6 +31,7 @@ class Try(Session):
         # The response of the job carries no changes of a try.
         self.headers = None
         self.job, self.name = job, name
+        self.forks: Forks = Forks()
         self.id, _, number = begun.decode().partition(" ")
         self.number = int(number or 1)
         self.has_ended = self.has_result = False
@@ -37,6 +39,10 @@ class Try(Session):
     @property
     def current(self) -> Session:
         return self.job.current
+
+    @property
+    def root(self) -> Session:
+        return self.job
 
     @property
     def is_settled(self) -> bool:
@@ -64,16 +70,34 @@ class Try(Session):
     async def run_action(self, action: Callable[[str], Any], timeout: float | None, lost: Future[None] | None) -> Any:
         """Raises `StepTimeout` after `timeout`. In a thread, it raises `CancelledError` once the future `lost` completes."""
         token = _running.step_try.set(self)
+        task = asyncio.current_task() if _wire.is_in_event_loop() else None
+        cancellations = task.cancelling() if task else 0
         try:
             if _wire.is_in_event_loop():
                 return await (self._call_action(action) if timeout is None else self._run_in_task(action, timeout))
             return action(self.id) if timeout is None and lost is None else self._run_in_thread(action, timeout, lost)
+        except (Exception, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
+            is_cancelled = (task and task.cancelling() > cancellations) or (lost and lost.done()) or self._is_stopped()
+            if is_cancelled or any(isinstance(cause, Suspended) for cause in causes(error)):
+                raise
+            # As when the action awaits a task that someone else has cancelled, or calls `sys.exit`. The try must count.
+            raise self._as_exception(error) from error
         finally:
             _running.step_try.reset(token)
 
     async def _call_action(self, action: Callable[[str], Any]) -> Any:
-        result = action(self.id)
-        return await result if inspect.isawaitable(result) else result
+        self.forks.main = asyncio.current_task()
+        try:
+            result = action(self.id)
+            return await result if inspect.isawaitable(result) else result
+        except SystemExit as error:
+            # If it left a task, it would stop the event loop.
+            raise self._as_exception(error) from error
+
+    def _as_exception(self, error: BaseException) -> Exception:
+        return as_exception(f"the action of the step {self.name!r}", error)
 
     async def _run_in_task(self, action: Callable[[str], Any], timeout: float) -> Any:
         """The task is not awaited after the timeout, because the action may ignore its cancellation."""
