@@ -268,9 +268,7 @@ mod steps {
     }
 
     async fn start(mut order: Entity<Order>, paid: Paid) -> Outcome {
-        let orders = Kind::<Order>::new("order")
-            .strict_jobs()
-            .job("fulfil", fulfil);
+        let orders = Kind::<Order>::new("order").job("fulfil", fulfil);
         order.start_job("fulfil");
         order.signal_job("fulfil", "payment", &paid).await?;
         Ok(())
@@ -386,10 +384,7 @@ mod steps {
     }
 
     async fn patterns(client: EntityClient, key: String) -> Outcome {
-        let sales = Kind::<Sale>::new("sale")
-            .strict_jobs()
-            .on(paid)
-            .on_unread(unread);
+        let sales = Kind::<Sale>::new("sale").on(paid).on_unread(unread);
         client.ask(key.clone(), Ask).await?;
         let outcome = client
             .job_outcome::<String>("chat", key, "answer", MINUTE)

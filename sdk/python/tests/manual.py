@@ -47,7 +47,7 @@ class SearchIndex(Protocol):
 
 
 app = FastAPI()
-orders = Kind("order", Order, strict_jobs=True)
+orders = Kind("order", Order)
 stock = Kind("stock", int)
 rooms = Kind("room")
 accounts = Kind("account", Account, version=2, migrate=lambda version, old: {"cents": old["balance"]})
@@ -125,7 +125,7 @@ async def queries() -> object:
     return unpaid, european
 
 
-async def steps(warehouse: Warehouse, order: AsyncEntity[Order], paid: Paid) -> None:
+async def steps(warehouse: Warehouse, order: AsyncEntity[Order]) -> None:
     @orders.job("fulfil")
     async def fulfil(job: AsyncJob[Order]) -> None:
         hold = await job.step("reserve", warehouse.reserve, Hold)
@@ -135,7 +135,6 @@ async def steps(warehouse: Warehouse, order: AsyncEntity[Order], paid: Paid) -> 
             await job.step("release", lambda id: warehouse.release(id, hold))
 
     order.start_job("fulfil")
-    await order.signal_job("fulfil", "payment", paid)
 
 
 async def step_options(job: AsyncJob[Order], warehouse: Warehouse) -> None:
