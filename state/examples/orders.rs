@@ -81,7 +81,10 @@ async fn fulfil(job: Job<Order>) -> Result<(), BoxError> {
 
 /// Responds with whether the payment is accepted. One that comes too late, or after another, is to be refunded.
 async fn pay(mut order: Entity<Order>, method: String) -> Result<Json<bool>, Error> {
-    let is_accepted = order.signal_job("fulfil", "payment", &method).await?;
+    let is_accepted = order
+        .signal_job("fulfil", "payment", &method)
+        .await?
+        .is_accepted();
     if is_accepted {
         order.status = Status::Paid;
     }

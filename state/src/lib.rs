@@ -104,6 +104,7 @@ pub use operator::jobs::JobStatus;
 pub use operator::limits::{LimitStatus, LimitedStep};
 pub use operator::parts::{ExportedPart, ExportedRow};
 pub use operator::repeats::ExportedRepeat;
+pub use types::acceptance::Acceptance;
 pub use types::error::{Error, ErrorKind};
 pub use types::index_status::{IndexState, IndexStatus, SkippedEntity};
 pub use types::items::Items;

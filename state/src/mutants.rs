@@ -209,6 +209,24 @@ funk::declare_mutants! {
     UnreadSignalUnreported = "unread-signal-unreported",
     /// A job ends although an event has come with `ensure_job` after its last wait (rule W15).
     LateEventStranded = "late-event-stranded",
+    /// `start_job` and `ensure_job` discard the steps of a kept job (rule W14).
+    StartDiscardsKeptJob = "start-discards-kept-job",
+    /// A start that was queued during a compensation replaces a job that is to be kept (rule W14).
+    SuccessorDiscardsKeptJob = "successor-discards-kept-job",
+    /// A second start replaces a job without its compensation (rule W14).
+    ReplacedJobUncompensated = "replaced-job-uncompensated",
+    /// A job is kept although the handler of its failure has undone its steps (rule W14).
+    CompensatedJobKept = "compensated-job-kept",
+    /// Kept jobs do not count towards the jobs of their entity (rule W14).
+    KeptJobsUncounted = "kept-jobs-uncounted",
+    /// Only the unread signals of strict kinds raise the condition (rule W15).
+    OnlyStrictKindsReport = "only-strict-kinds-report",
+    /// An expiry erases kept jobs, compensations and unread signals (rule W30).
+    ExpiryErasesJobs = "expiry-erases-jobs",
+    /// An expiry also stops the jobs that were started or resumed after its time (rule W30).
+    ExpiryStopsLaterJobs = "expiry-stops-later-jobs",
+    /// A job runs although an import has not written all its rows (rule W31).
+    HalfImportedJobRuns = "half-imported-job-runs",
     /// A signal wakes a job only if its earlier code has waited for it (rule W16).
     NewSignalWakesNobody = "new-signal-wakes-nobody",
     /// The version under which a job began is not stored (rule W16).

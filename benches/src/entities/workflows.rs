@@ -59,7 +59,9 @@ fn kind() -> Kind<Flow> {
         .job("long", add_up)
         .on(async |mut flow: Entity<Flow>, Wake(event)| {
             flow.ensure_job("long");
-            flow.send_event("long", "wake", &event).await
+            flow.send_event("long", "wake", &event)
+                .await
+                .map(bool::from)
         })
 }
 

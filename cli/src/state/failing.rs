@@ -49,7 +49,7 @@ impl Item for WaitingMessages {
     }
 }
 
-/// The result of `retry --job` or `cancel`.
+/// The result of `retry --job` or `cancel --discard`.
 pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result<u8, Failure> {
     match was_found.map_err(Failure::error)? {
         true => crate::write_out([text]),
@@ -59,14 +59,14 @@ pub(super) fn job_repaired(was_found: Result<bool, Error>, text: &str) -> Result
     }
 }
 
-/// The result of `cancel --compensate`.
+/// The result of `cancel`.
 pub(super) fn job_aborted(was_running: Result<bool, Error>) -> Result<u8, Failure> {
     match was_running.map_err(Failure::error)? {
         true => crate::write_out([crate::hints::complete(
             "the job was cancelled, and the handler of its failure runs if its kind has one; see `funk state jobs`",
         )]),
         false => Err(Failure::error(
-            "the entity has no such job that runs or waits; see `funk state jobs`. To discard one that has failed for good, leave out --compensate",
+            "the entity has no such job that runs or waits; see `funk state jobs`. To delete the steps of one that has failed for good, add --discard",
         )),
     }
 }

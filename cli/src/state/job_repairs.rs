@@ -16,7 +16,7 @@ use super::job_selection::{Filter, Listed, State};
 use super::shards::{IN_FLIGHT, Item, Items, Shards};
 use crate::failure::Failure;
 
-pub(super) const ABORT_REASON: &str = "an operator has cancelled the job";
+pub(crate) const ABORT_REASON: &str = "an operator has cancelled the job";
 pub(super) const NO_REVISION: &str = "nothing was changed, because a node of 0.1.4 cannot check that a job is still as it was listed. \
     Finish the upgrade and list the jobs again, or name a job by its kind, its key and --job";
 /// How late a turn may be without delaying the next. Timers are too coarse for high rates otherwise.
@@ -45,8 +45,10 @@ pub(super) struct Bulk {
 #[serde(rename_all = "lowercase")]
 pub(super) enum Repair {
     Retry,
+    /// Stops a job, and runs the handler of its failure.
     Cancel,
-    Compensate,
+    /// Drops whatever a job owes: its compensation, its kept steps, or the signals that it has left.
+    Discard,
 }
 
 #[derive(Default, Serialize)]
@@ -61,7 +63,8 @@ impl Repair {
     fn verb(self) -> &'static str {
         match self {
             Self::Retry => "retried",
-            Self::Cancel | Self::Compensate => "cancelled",
+            Self::Cancel => "cancelled",
+            Self::Discard => "discarded",
         }
     }
 
@@ -70,11 +73,14 @@ impl Repair {
             None => {
                 "name a kind and a key, or select jobs with --failed or --state; other filters only narrow that"
             }
-            Some(State::Unread) => {
-                "these jobs have ended; the program must take their signals, with `on_unread` or `take_unread_signals`"
+            Some(State::Unread) if self != Self::Discard => {
+                "these jobs have ended; let the program take their signals, with `on_unread` or `take_unread_signals`, or delete those with `funk state cancel --discard`"
             }
-            Some(State::Failed) if self == Self::Compensate => {
-                "a kept job has ended, so --compensate has no effect; resume it first, or leave the flag out"
+            Some(State::Failed) if self == Self::Cancel => {
+                "a kept job has ended, so it cannot be compensated; resume it with `funk state retry`, or delete its steps with --discard"
+            }
+            Some(State::Compensating) if self == Self::Cancel => {
+                "these jobs have been stopped, and the handlers of their failures are running; to end those too, add --discard"
             }
             Some(_) => return Ok(()),
         };
@@ -100,8 +106,8 @@ impl Repair {
     ) -> Result<bool, Error> {
         let repair = match self {
             Self::Retry => JobRepair::Retry,
-            Self::Cancel => JobRepair::Cancel,
-            Self::Compensate => JobRepair::Abort(ABORT_REASON.to_owned()),
+            Self::Discard => JobRepair::Cancel,
+            Self::Cancel => JobRepair::Abort(ABORT_REASON.to_owned()),
         };
         repair_listed_job(entities, job, revision, repair).await
     }

@@ -24,7 +24,7 @@ pub(super) enum State {
     Failing,
     /// It has failed for good, and the handler of that failure has not ended
     Compensating,
-    /// It has failed for good, and is kept until it is resumed or cancelled
+    /// It has failed for good, and is kept until it is resumed or discarded
     Failed,
     /// It has ended without reading signals or events that it had accepted
     Unread,

@@ -12,7 +12,7 @@ mod failing;
 mod import;
 mod indexes;
 mod input;
-mod job_repairs;
+pub(crate) mod job_repairs;
 mod job_selection;
 mod jobs;
 mod limits;
@@ -227,10 +227,13 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Cancel a job of an entity, or all jobs that match, and delete their steps
+    /// Cancel a job of an entity, or all jobs that match, and run the program's handler of failed jobs, which can undo their steps
     Cancel {
-        /// First run the program's handler of failed jobs, which can undo the steps
+        /// Run no handler, and end one that is running; this also deletes kept jobs, and with --state unread, unread signals
         #[arg(long)]
+        discard: bool,
+        /// The default, which 0.1.4 needed a flag for
+        #[arg(long, hide = true, conflicts_with = "discard")]
         compensate: bool,
         /// Name of the entity's kind
         #[arg(requires_all = ["key", "job"], required_unless_present_any = ["state", "failed", "of_kind", "job", "error", "listed"])]
@@ -415,9 +418,7 @@ async fn execute(
         count: shards,
     };
     let repair = match command {
-        Command::Cancel {
-            compensate: true, ..
-        } => Repair::Compensate,
+        Command::Cancel { discard: true, .. } => Repair::Discard,
         Command::Cancel { .. } => Repair::Cancel,
         _ => Repair::Retry,
     };
@@ -554,17 +555,17 @@ async fn execute(
             kind: Some(kind),
             key: Some(key),
             filter: Filter { job: Some(job), .. },
-            compensate,
+            discard,
             ..
-        } => match compensate {
-            true => failing::job_aborted(
+        } => match discard {
+            false => failing::job_aborted(
                 entities
                     .abort_job(kind, key.clone(), job, job_repairs::ABORT_REASON)
                     .await,
             ),
-            false => failing::job_repaired(
+            true => failing::job_repaired(
                 entities.cancel_job(kind, key.clone(), job).await,
-                "the job was cancelled",
+                "the job was discarded",
             ),
         },
         Command::Retry { filter, bulk, .. } | Command::Cancel { filter, bulk, .. } => {

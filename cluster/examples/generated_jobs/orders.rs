@@ -69,8 +69,8 @@ async fn obey<const KIND: u8>(
         ("ensure", _) => flow.ensure_job_with(JOB, policy),
         ("abort", _) => _ = flow.abort_job(JOB, "an order has aborted it").await?,
         ("cancel", _) => _ = flow.cancel_job(JOB),
-        ("signal", name) => return Ok(flow.signal_job(JOB, name, &value).await?.into()),
-        ("event", name) => return Ok(flow.send_event(JOB, name, &value).await?.into()),
+        ("signal", name) => return Ok(bool::from(flow.signal_job(JOB, name, &value).await?).into()),
+        ("event", name) => return Ok(bool::from(flow.send_event(JOB, name, &value).await?).into()),
         ("resume", _) => return Ok(flow.resume_job(JOB).await?.into()),
         ("take", _) => {
             let taken = flow.take_unread_signals(JOB).await?;

@@ -270,7 +270,10 @@ mod steps {
     async fn start(mut order: Entity<Order>, paid: Paid) -> Outcome {
         let orders = Kind::<Order>::new("order").job("fulfil", fulfil);
         order.start_job("fulfil");
-        order.signal_job("fulfil", "payment", &paid).await?;
+        let is_accepted = order
+            .signal_job("fulfil", "payment", &paid)
+            .await?
+            .is_accepted();
         Ok(())
     }
 

@@ -218,8 +218,9 @@ impl Handlers {
                     body.is_empty(),
                     "a job has no body; store its input in the same transaction",
                 )?;
-                let change = match query.parse("replace")? {
-                    Some(false) => JobChange::Ensure(retry_policy(query)?),
+                let change = match (query.parse("replace")?, query.parse("compensate")?) {
+                    (Some(false), _) => JobChange::Ensure(retry_policy(query)?),
+                    (_, Some(true)) => JobChange::Supersede(retry_policy(query)?),
                     _ => JobChange::Start(retry_policy(query)?),
                 };
                 Change::Job(name(job)?, change)

@@ -45,9 +45,9 @@ pub(super) async fn change_job(
     let was_running = blob.has_job(job);
     blob.change_job(job, change).await?;
     match change {
-        JobChange::Ensure(_) if was_running => {}
-        JobChange::Start(_) | JobChange::Ensure(_) => trace.store(blob, &trace::job(job))?,
+        JobChange::Ensure(_) if was_running || !blob.has_job(job) => {}
         JobChange::Cancel => Trace::default().store(blob, &trace::job(job))?,
+        _ => trace.store(blob, &trace::job(job))?,
     }
     blob.check().map(|()| Reply::Done)
 }
@@ -169,7 +169,9 @@ impl Step {
             Self::AbandonWait => job.abandon_wait(),
             Self::Suspend => return job.suspend().map(|()| SUSPENDED),
             Self::SetResult(result) => blob.set_result(job, result).await?,
-            Self::Keep { if_exhausted } => blob.keep_steps(job, if_exhausted).await?,
+            // The owner keeps such a job unasked.
+            Self::Keep { if_exhausted: true } => {}
+            Self::Keep { .. } => blob.keep_steps(job)?,
             Self::Version(_) | Self::LeavePlace(_) => unreachable!("these take no lock"),
             Self::GiveUp {
                 reason,

@@ -29,6 +29,7 @@ use crate::shell::transaction::changes::JobChange;
 use crate::shell::transaction::draft::Draft;
 use crate::shell::transaction::steps::Steps;
 use crate::shell::transaction::steps::signals::Signal;
+use crate::types::acceptance::Acceptance;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::RetryPolicy;
 
@@ -292,24 +293,36 @@ impl<T: EntityState> Entity<T> {
 
     /// Starts a [`Job`](crate::Job), which the kind's [`on_job`](crate::Kind::on_job) handler runs. It replaces one of the same name.
     ///
-    /// A job that starts itself anew keeps the signals and events that it has not consumed. If the [handler of a failure](crate::Kind::on_job_failed)
-    /// is running, the new job starts when that has ended. The steps of a [kept](Self::resume_job) job are discarded.
+    /// If that one has begun a step or a wait, the kind's [handler of failures](crate::Kind::on_job_failed) first compensates for it. The new
+    /// job starts when that handler has ended. To skip the handler, call [`cancel_job`](Self::cancel_job) first.
+    ///
+    /// A job that starts itself anew is not compensated, and keeps the signals and events that it has not consumed.
+    ///
+    /// If the job is [kept](Self::resume_job), the request fails with [`Invalid`](ErrorKind::Invalid). Resume or cancel it first.
     pub fn start_job(&mut self, name: &str) {
-        self.writer().change_job(name, JobChange::Start(None));
+        self.start(name, None);
     }
 
     /// Starts a job as [`start_job`](Self::start_job) does, with a policy for its retries.
     pub fn start_job_with(&mut self, name: &str, policy: RetryPolicy) {
-        self.writer()
-            .change_job(name, JobChange::Start(Some(policy)));
+        self.start(name, Some(policy));
     }
 
-    /// Starts a job unless it is running. If the handler of its failure is running, the job starts when that has ended.
+    fn start(&mut self, job: &str, policy: Option<RetryPolicy>) {
+        let (kind, _) = self.draft.key().as_entity().unwrap_or_default();
+        let change = match self.execution.shell.kinds.compensating.contains(kind) {
+            true => JobChange::Supersede(policy),
+            false => JobChange::Start(policy),
+        };
+        self.writer().change_job(job, change);
+    }
+
+    /// Starts a job unless it is running or [kept](Self::resume_job). If the handler of its failure is running, the job starts when that has ended.
     pub fn ensure_job(&mut self, name: &str) {
         self.writer().change_job(name, JobChange::Ensure(None));
     }
 
-    /// Starts a job with a policy for its retries, unless it is running.
+    /// Starts a job with a policy for its retries, unless it is running or kept.
     pub fn ensure_job_with(&mut self, name: &str, policy: RetryPolicy) {
         self.writer()
             .change_job(name, JobChange::Ensure(Some(policy)));
@@ -326,8 +339,8 @@ impl<T: EntityState> Entity<T> {
 
     /// Lets a job run again that has failed for good, and whose steps are kept. Returns `false` if there is no such job.
     ///
-    /// It repeats no stored step, and all steps keep their ids. A job is kept if a policy has run out and its kind has no
-    /// [handler of failures](crate::Kind::on_job_failed), or if that handler has called [`keep_steps`](crate::Job::keep_steps).
+    /// It repeats no stored step, and all steps keep their ids. A job is kept if a policy has run out and no
+    /// [handler of failures](crate::Kind::on_job_failed) does anything for it, or if that handler has called [`keep_steps`](crate::Job::keep_steps).
     ///
     /// # Errors
     ///
@@ -338,7 +351,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Sends one of this entity's jobs a value, which its [`wait_for`](crate::Job::wait_for) with this name returns, now or later.
     ///
-    /// Returns `false`, and sends nothing, if there is no such job, it has failed for good, it has a signal of this name already, or
+    /// The signal is refused, and nothing is sent, if there is no such job, it has failed for good, it has a signal of this name already, or
     /// its wait has timed out. Cancel safe.
     ///
     /// # Errors
@@ -349,14 +362,14 @@ impl<T: EntityState> Entity<T> {
         job: &str,
         name: &str,
         value: &V,
-    ) -> Result<bool, Error> {
+    ) -> Result<Acceptance, Error> {
         let signal = self.signal(Source::Signal(name.to_owned()), value)?;
-        self.steps().signal(job, signal).await
+        self.steps().signal(job, signal).await.map(Acceptance)
     }
 
     /// Adds an event to those that a job of this entity takes in order, with [`next_event`](crate::Job::next_event).
     ///
-    /// Returns `false`, and sends nothing, if there is no such job or it has failed for good. Cancel safe.
+    /// The event is refused, and nothing is sent, if there is no such job or it has failed for good. Cancel safe.
     ///
     /// # Errors
     ///
@@ -366,9 +379,9 @@ impl<T: EntityState> Entity<T> {
         job: &str,
         name: &str,
         value: &V,
-    ) -> Result<bool, Error> {
+    ) -> Result<Acceptance, Error> {
         let event = self.signal(Source::Event(name.to_owned()), value)?;
-        self.steps().signal(job, event).await
+        self.steps().signal(job, event).await.map(Acceptance)
     }
 
     fn signal<V: Serialize + DeserializeOwned>(
@@ -421,7 +434,10 @@ impl<T: EntityState> Entity<T> {
         self.draft.has_job(name)
     }
 
-    /// Has the entity [deleted](Self::delete) after `duration`. It is never served after that. This replaces an earlier expiry.
+    /// Has the entity [deleted](Self::delete) after `duration`. It is not served after that. This replaces an earlier expiry.
+    ///
+    /// Its jobs can delay the deletion. Those that have begun a step or a wait are first [aborted](Self::abort_job). The entity then stays, and
+    /// is served, while a handler of a failure runs, a job is kept, or a signal is unread.
     pub fn expire_after(&mut self, duration: Duration) {
         let at = crate::later(self.execution.shell.node.now_ms(), duration);
         self.writer()

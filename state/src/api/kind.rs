@@ -445,11 +445,9 @@ impl<T: EntityState> Kind<T> {
         self
     }
 
-    /// Makes the mistakes of this kind's jobs show at once, in tests and in production alike. Set it for every new kind.
+    /// Makes a simulation test fail if a job of this kind leaves a signal unread, and the kind has no [`on_unread`](Self::on_unread).
     ///
-    /// - A job gets the stored copy of a step's error in its first attempt too. So it cannot take another path in a later one.
-    ///   To downcast an error, [register](Self::step_error) its type.
-    /// - Unless the kind has [`on_unread`](Self::on_unread), a signal that stays unread raises a condition, and fails a simulation test.
+    /// In any kind, such a signal raises the condition `signals-unread`.
     pub fn strict_jobs(mut self) -> Self {
         self.jobs.is_strict = true;
         self
@@ -706,6 +704,9 @@ impl Registry {
         };
         self.if_unread
             .extend(if_unread.map(|wish| (name.clone(), wish)));
+        if kind.jobs.failed.is_some() {
+            self.compensating.insert(name.clone());
+        }
         self.unread
             .insert(name.clone(), kind.unread.unwrap_or_else(unread::ignore));
         self.jobs

@@ -125,6 +125,12 @@ impl Shard {
         Ok(next.and_then(|(name, _)| Due::of(&slot.record.content, name, is_retry)))
     }
 
+    /// Whether the entity has jobs, and they delay its expiry (rule W30).
+    pub(crate) fn has_overdue_jobs(&mut self, hold: &Hold, now: Now) -> Result<bool, Reset> {
+        let content = &self.held(hold)?.record.content;
+        Ok(content.is_overdue(now.wall_ms) && !content.head().jobs.is_empty())
+    }
+
     /// The timer has run. Requests that wait for it proceed, even if it is due again.
     pub(crate) fn fired(&mut self, hold: &Hold, name: &str) {
         self.stop_waiting(hold, |timer, _| timer == name);
@@ -189,8 +195,10 @@ impl Shard {
             let new = timers
                 .filter(|timer| timer.failures == 0)
                 .map(|timer| timer.due_ms);
+            let content = &slot.record.content;
+            let expires_ms = content.head().expires_ms;
             changes[0].due_ms = new
-                .chain(slot.record.content.head().expires_ms)
+                .chain(expires_ms.filter(|_| !content.is_overdue(now.wall_ms)))
                 .chain([later(now.wall_ms, DEFERRAL + jitter(DEFERRAL, random))])
                 .min();
             self.append(changes);
@@ -228,7 +236,13 @@ impl Shard {
                     .take_if(|reply| !ReplyBudget::Spent.admits(reply));
             }
         }
-        let changes = slot.changes(&hold.key);
+        let mut changes = slot.changes(&hold.key);
+        // Rule W30: scans must not return to it at once. Its next change makes it due again.
+        if slot.record.content.is_overdue(now.wall_ms) {
+            let has_jobs = !slot.record.content.head().jobs.is_empty();
+            let again_ms = has_jobs.then(|| later(now.wall_ms, MAX_BACKOFF));
+            changes[0].due_ms = slot.record.due_ms_with(again_ms);
+        }
         self.append(changes);
         Ok(None)
     }

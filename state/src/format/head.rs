@@ -12,6 +12,7 @@ use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
 use crate::format::tickets::Ticket;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::{CollectionId, JobId};
 use crate::types::limits::{MAX_COLLECTIONS, MAX_JOBS, MAX_NAME_BYTES, MAX_REPEATING_TIMERS};
@@ -199,8 +200,19 @@ impl Content {
         result
     }
 
+    /// The time of the expiry, if that has come.
+    pub(crate) fn past_expiry_ms(&self, now_ms: u64) -> Option<u64> {
+        self.head().expires_ms.filter(|at| *at <= now_ms)
+    }
+
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        self.head().expires_ms.is_some_and(|at| at <= now_ms)
+        self.past_expiry_ms(now_ms).is_some()
+            && (!self.head().delays_expiry() || mutated(Mutant::ExpiryErasesJobs))
+    }
+
+    /// Whether the time of the expiry has come, but the entity's jobs delay it (rule W30).
+    pub(crate) fn is_overdue(&self, now_ms: u64) -> bool {
+        self.past_expiry_ms(now_ms).is_some() && !self.is_expired(now_ms)
     }
 }
 

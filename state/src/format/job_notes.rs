@@ -26,7 +26,7 @@ pub(crate) struct Kept {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Left {
     pub(crate) since_ms: u64,
-    /// Whether that raises a condition.
+    /// Whether that fails a test, and raises the condition without delay.
     pub(crate) is_reported: bool,
 }
 

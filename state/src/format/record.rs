@@ -375,11 +375,16 @@ impl Record {
 
     /// When the record needs attention: its first timer, its expiry, or the expiry of receipts that are all it holds or have large replies.
     pub(crate) fn due_ms(&self) -> Option<u64> {
+        self.due_ms_with(self.content.head().expires_ms)
+    }
+
+    /// The same, with this time in place of its expiry.
+    pub(crate) fn due_ms_with(&self, expires_ms: Option<u64>) -> Option<u64> {
         let is_worth_removing = self.content.is_empty() || self.reply_bytes() > SMALL_REPLIES_BYTES;
         let expiry = self.receipts.iter().map(|receipt| receipt.expires_ms).max();
         let timers = self.content.timers.values().map(|timer| timer.due_ms);
         timers
-            .chain(self.content.head().expires_ms)
+            .chain(expires_ms)
             .chain(expiry.filter(|_| is_worth_removing))
             .min()
     }

@@ -17,7 +17,9 @@ pub(crate) const UNREAD_MESSAGE: &str = "funk.unread";
 
 /// The map with what outlives the jobs of an entity: unread signals and outcomes.
 pub(crate) const SHARED_MAP: &str = "funk jobs";
-/// The row of that map with the names of the jobs that have an outcome, oldest first.
+/// The map that an entity has while an import has yet to write rows of its jobs (rule W31).
+pub(crate) const IMPORT_MAP: &str = "funk import";
+/// The row of [`SHARED_MAP`] with the names of the jobs that have an outcome, oldest first.
 pub(crate) const ENDED: &str = "ended";
 /// Begins the row of a step that has [begun](Begun).
 pub(crate) const BEGUN: &str = "begun/";
@@ -45,6 +47,10 @@ pub(crate) const KEPT: &str = "kept";
 pub(crate) const RESUMED: &str = "resumed";
 /// Begins the row with the number of a step's error that has ended the job.
 pub(crate) const FINAL: &str = "final/";
+/// The row with the time of the entity's expiry, if the job was started or resumed after that (rule W30).
+pub(crate) const OVERDUE: &str = "overdue";
+/// The empty row that says that the handler of a failure has changed something. It is a prefix of the next two.
+pub(crate) const HANDLED: &str = "handler";
 /// Begins the empty row of a step or wait that the handler of a failure has begun.
 pub(crate) const HANDLER: &str = "handler/";
 /// Precedes the name of a signal that the handler of the failure has consumed.
@@ -53,6 +59,11 @@ pub(crate) const HANDLER_SIGNAL: &str = "handler-signal/";
 pub(crate) const IDLE: &str = "idle/";
 /// Begins the row of [`SHARED_MAP`] with a job's [`Left`](super::job_notes::Left).
 pub(crate) const LEFT: &str = "left/";
+
+/// The reason with which a second start stops a job (rule W14).
+pub(crate) const REPLACED_REASON: &str = "a new start has replaced the job";
+/// The reason with which an expiry stops a job (rule W30).
+pub(crate) const EXPIRED_REASON: &str = "the entity has expired";
 
 pub(crate) fn map_of(job: &str) -> String {
     format!("{MAP_PREFIX}{job}")
@@ -72,9 +83,9 @@ pub(crate) fn kept_job_of(map: &str) -> Option<&str> {
     map.strip_prefix(KEPT_PREFIX)
 }
 
-/// Whether a map has the name of one that holds steps, signals or outcomes.
+/// Whether a map has the name of one that holds steps, signals or outcomes, or marks their import.
 pub(crate) fn is_job_map(map: &str) -> bool {
-    map == SHARED_MAP || job_of(map).or(kept_job_of(map)).is_some()
+    map == SHARED_MAP || map == IMPORT_MAP || job_of(map).or(kept_job_of(map)).is_some()
 }
 
 /// The row with the result of a step.
@@ -174,12 +185,12 @@ pub(crate) struct Mailbox {
     pub(crate) restart: Option<Restart>,
 }
 
-/// What a sender wants if the job ends without reading its signal (rule W15). In any case, operators can list it.
+/// What a sender wants if the job ends without reading its signal (rule W15). In any case, it raises a condition until it is taken.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
 pub enum IfUnread {
-    /// The cluster raises a condition until the signal is taken.
+    /// The signal is listed as reported, which fails a test.
     Report,
     /// The entity gets a message.
     HandBack,
@@ -354,6 +365,15 @@ impl Head {
     /// Whether a map holds the steps of one of these jobs or of a kept one, or their signals and outcomes.
     pub(crate) fn is_steps(&self, map: &str) -> bool {
         is_job_map(map) && job_of(map).is_none_or(|job| self.jobs.contains_key(job))
+    }
+
+    /// Whether jobs may have a compensation, kept steps or signals, which an expiry must not erase (rule W30).
+    pub(crate) fn delays_expiry(&self) -> bool {
+        let may_have_signals = self.maps.contains_key(SHARED_MAP);
+        let mut jobs = self.jobs.keys();
+        !self.kept.is_empty()
+            || !self.left.is_empty()
+            || jobs.any(|job| may_have_signals || self.steps(job).is_some())
     }
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::export::Exported;
-use super::jobs::KEPT_REVISION;
+use super::jobs::{KEPT_REVISION, UNREAD_REVISION};
 use super::parts::{Address, line};
 use crate::api::client::EntityClient;
 use crate::format::index::SHARD;
@@ -47,8 +47,10 @@ pub struct UnreadSignals {
     pub job: String,
     /// When the first of those jobs ended, in milliseconds since 1970.
     pub since_ms: u64,
-    /// Whether they raise the condition `signals-unread`, because their kind is [strict](crate::Kind::strict_jobs).
+    /// Whether they fail a test, because their kind is [strict](crate::Kind::strict_jobs).
     pub reported: bool,
+    /// Changes once all these signals have been taken, so that a repair cannot affect those of a later time.
+    pub revision: String,
 }
 
 impl FailedJob {
@@ -72,6 +74,7 @@ impl UnreadSignals {
             job,
             since_ms: left.since_ms,
             reported: left.is_reported,
+            revision: format!("{UNREAD_REVISION}{}", left.since_ms),
         }
     }
 }

@@ -227,6 +227,8 @@ impl EntityClient {
 
 /// Begins the revision of a kept job. The time of its failure follows.
 pub(super) const KEPT_REVISION: &str = "failed-";
+/// Begins the revision of unread signals. The time since which they are unread follows.
+pub(super) const UNREAD_REVISION: &str = "unread-";
 
 /// Repairs a job only if it still has the revision with which it was listed (rule W22). Returns whether it had.
 pub async fn repair_listed_job(
@@ -241,7 +243,7 @@ pub async fn repair_listed_job(
     let call = match (revision.strip_prefix(KEPT_REVISION), repair) {
         (Some(_), JobRepair::Abort(_)) => {
             return Err(Error::invalid(
-                "a kept job has ended, so it cannot be compensated; resume it first",
+                "a kept job has ended, so it cannot be compensated; resume it, or delete its steps with --discard",
             ));
         }
         (Some(failed_ms), repair) => Inspect::EndFailure {
@@ -250,11 +252,23 @@ pub async fn repair_listed_job(
             failed_ms: failed_ms.parse().map_err(invalid)?,
             resumes: repair == JobRepair::Retry,
         },
-        (None, repair) => Inspect::RepairJob {
-            kind,
-            job,
-            revision: u64::from_str_radix(revision, 16).map_err(invalid)?,
-            repair,
+        (None, repair) => match (revision.strip_prefix(UNREAD_REVISION), repair) {
+            (Some(since_ms), JobRepair::Cancel) => Inspect::DiscardUnread {
+                kind,
+                job,
+                since_ms: since_ms.parse().map_err(invalid)?,
+            },
+            (Some(_), _) => {
+                return Err(Error::invalid(
+                    "this job has ended; let the program take its signals, or delete them with `funk state cancel --discard`",
+                ));
+            }
+            (None, repair) => Inspect::RepairJob {
+                kind,
+                job,
+                revision: u64::from_str_radix(revision, 16).map_err(invalid)?,
+                repair,
+            },
         },
     };
     client

@@ -178,6 +178,8 @@ pub(crate) struct Registry {
     pub(crate) jobs: BTreeMap<String, Box<RunJob>>,
     /// By kind.
     pub(crate) unread: BTreeMap<String, Box<OnUnread>>,
+    /// The typed kinds that have a handler of failures.
+    pub(crate) compensating: BTreeSet<String>,
     /// What the signals of each typed kind ask for if they stay unread.
     pub(crate) if_unread: BTreeMap<String, IfUnread>,
     pub(crate) schedules: Vec<Schedule>,

@@ -1,5 +1,6 @@
 //! Plain values that every layer may use.
 
+pub(crate) mod acceptance;
 pub(crate) mod activity;
 pub(crate) mod cron;
 pub(crate) mod error;

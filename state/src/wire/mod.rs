@@ -313,6 +313,12 @@ pub(crate) enum Inspect {
         revision: u64,
         repair: JobRepair,
     },
+    /// Deletes the signals that jobs of this name have left, if they are unread since this time. Responds with whether they were.
+    DiscardUnread {
+        kind: String,
+        job: String,
+        since_ms: u64,
+    },
 }
 
 /// What an operator does to a job. Encoded by position: append only.

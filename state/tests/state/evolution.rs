@@ -278,7 +278,9 @@ macro_rules! accounts {
                         account.send_after(CREDIT_DELAY, "total", Credit { $field: 1 });
                     }
                     Bank::Start(job) => account.start_job(&job),
-                    Bank::Signal(job) => assert!(account.signal_job(&job, "go", &()).await?),
+                    Bank::Signal(job) => {
+                        assert!(account.signal_job(&job, "go", &()).await?.is_accepted())
+                    }
                     Bank::Read => {}
                 }
                 Ok(account.$field + row.$field)

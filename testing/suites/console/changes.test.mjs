@@ -43,8 +43,8 @@ use('the flags of a group tell steps apart, and leave out jobs with a further er
   await page.load('jobs', { state: 'failed', kind: 'parcel' });
   await press(cardOf(page, /step wrapError: jammed today$/), 'Discard all…');
   const command = (await shownCommand(dialogOf(page))).replace(/ --listed \S+/, '');
-  assert.equal(await runIn('dash', command), 'cancelled 2 jobs\n');
-  assert.equal(await state('cancel', '--failed', '--step', 'weigh'), 'cancelled 2 jobs\n');
+  assert.equal(await runIn('dash', command), 'discarded 2 jobs\n');
+  assert.equal(await state('cancel', '--failed', '--step', 'weigh', '--discard'), 'discarded 2 jobs\n');
   assert.deepEqual(keysIn(await parcelJobs('steps')), keysOf('steps-c', 2));
 });
 
@@ -104,11 +104,16 @@ for (const [jobState, { stages, moveOn, hasMoved }] of Object.entries(GROUPS)) {
       assert.match(label, / 12 jobs$/);
 
       const [moved, restarted, arrived] = [[], [], []];
+      const restart = async (key) => {
+        // A kept job refuses a start.
+        if (jobState === 'failed') await state('cancel', 'parcel', key, '--job', 'deliver', '--discard');
+        await dispatch([key], stages(name));
+      };
       const changes = [
         () => {},
         (key) => shop('POST', 'label', key, 'fragile'),
         (key) => moved.push(key) && moveOn(key, name),
-        (key) => restarted.push(key) && dispatch([key], stages(name)),
+        (key) => restarted.push(key) && restart(key),
         (key) => arrived.push(`${key}-new`) && dispatch([`${key}-new`], stages(name)),
       ];
       // Each change happens at least once.

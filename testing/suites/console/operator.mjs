@@ -51,10 +51,13 @@ export const runShown = async (scope) => runIn('bash', await shownCommand(scope)
 /** Runs a command of `funk state`. */
 export const state = (...words) => run(settings.command[0], 'state', ...words, ...settings.command.slice(1));
 
-/** The lines of `funk state jobs --json` for the parcels whose keys begin with a prefix. */
-export async function parcelJobs(prefix) {
-  const lines = (await state('jobs', '--kind', 'parcel', '--json')).split('\n').filter(Boolean);
-  return lines.map((line) => JSON.parse(line)).filter((job) => job.key.startsWith(prefix) && job.state !== 'unread');
+/** The lines of `funk state jobs --json` for the parcels whose keys begin with a prefix, once their cancelled jobs have ended. */
+export function parcelJobs(prefix) {
+  return until(`the end of the cancelled jobs of ${prefix}`, async () => {
+    const lines = (await state('jobs', '--kind', 'parcel', '--json')).split('\n').filter(Boolean);
+    const jobs = lines.map((line) => JSON.parse(line)).filter((job) => job.key.startsWith(prefix) && job.state !== 'unread');
+    return jobs.every((job) => job.state !== 'compensating') && jobs;
+  });
 }
 
 /** Resolves with the jobs of those parcels, once so many of them have the property. */

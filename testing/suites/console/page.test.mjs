@@ -55,7 +55,7 @@ use('a change is refused if it names another failure or another list than the pa
   await press(page, 'Discard all…');
   await sees(page, 'dialog', 'Discard 50 jobs');
   assert.equal(await callApi(settings.writer, 'POST', '/api/plan/continue?id=0&rate=100'), 409);
-  assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=job&repair=%22cancel%22&job=fulfil&revision=failed-1`), 409);
+  assert.equal(await callApi(settings.writer, 'POST', `/api/repair?kind=order&key=${PAID[0]}&action=job&repair=%22discard%22&job=fulfil&revision=failed-1`), 409);
 });
 
 use('the keyboard finds an order that waits, and the page says until when', settings.reader, async (page) => {
@@ -76,7 +76,7 @@ use('the keyboard finds an order that waits, and the page says until when', sett
 use('a cancellation asks first, and affects one job', settings.writer, async (page) => {
   await page.visit('entity', { kind: 'order', key: UNPAID[1] });
   await press(page, 'Cancel…');
-  await sees(page, 'dialog', 'is not undone');
+  await sees(page, 'dialog', 'can undo its steps');
   await press(dialogOf(page), 'Back');
   await page.reload();
   await press(page, 'Cancel…');

@@ -16,6 +16,7 @@ use super::{Rejection, respond};
 use crate::arguments::HostPort;
 use crate::client::ClientArgs;
 use crate::dev::fleet::Fleet;
+use crate::state::job_repairs::ABORT_REASON;
 
 const MAX_KEYS: usize = 200;
 /// Of each map and log, and of the pending messages.
@@ -101,16 +102,21 @@ pub(super) async fn repair_job(
 ) -> Result<StatusCode, Rejection> {
     let (kind, key) = kind_and_key(query.as_deref())?;
     let job = parameter(query.as_deref(), "job")
-        .filter(|_| matches!(action.as_str(), "retry" | "cancel"))
+        .filter(|_| matches!(action.as_str(), "retry" | "cancel" | "discard"))
         .ok_or_else(|| {
             Rejection::invalid(
-                "expected /job/retry or /job/cancel, with ?kind=KIND&key=KEY&job=NAME",
+                "expected /job/retry, /job/cancel or /job/discard, with ?kind=KIND&key=KEY&job=NAME",
             )
         })?;
     let (client, _) = connect(&fleet).await?;
     let entities = EntityClient::from(client.clone());
     let was_found = match action.as_str() {
         "retry" => entities.retry_job(kind.as_str(), key, &job).await,
+        "cancel" => {
+            entities
+                .abort_job(kind.as_str(), key, &job, ABORT_REASON)
+                .await
+        }
         _ => entities.cancel_job(kind.as_str(), key, &job).await,
     };
     client.close().await;

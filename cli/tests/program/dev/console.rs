@@ -126,7 +126,7 @@ fn the_page_shows_state_as_text_and_its_buttons_work() {
 
 #[test]
 #[ignore = "a drill on the wall clock: .ci/run drills"]
-fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
+fn the_page_shows_where_the_steps_of_a_job_are_and_discards_it() {
     let _alone = heavy();
     let (Some(project), Some((_browser, at))) = (Project::new("dev-job"), browser()) else {
         return;
@@ -142,8 +142,8 @@ fn the_page_shows_where_the_steps_of_a_job_are_and_cancels_it() {
         let page = &mut open_entity(&at, &dev, "ann").await;
         shows(page, ".timeline", "has failed 1 time; its next attempt").await;
         shows(page, ".timeline", "Signal payment has arrived").await;
-        press(page, "#jobs", "Cancel…").await;
-        press(page, "dialog[open]", "Cancel the job").await;
+        press(page, "#jobs", "Discard…").await;
+        press(page, "dialog[open]", "Discard the job").await;
         shows(page, "#jobs h3", "Unread signals").await;
         // Without any node, the page still offers to restart one.
         dev.act("n1", "kill");

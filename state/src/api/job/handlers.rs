@@ -88,11 +88,8 @@ impl<T: EntityState> Jobs<T> {
             };
             let running = match handler {
                 Some(handler) => handler(job),
-                // Rule W14: nobody compensates, so the steps may be needed.
-                None => Box::pin(async move {
-                    job.run.keep_steps(true).await;
-                    Ok(())
-                }),
+                // Nobody compensates, so the owner keeps a job whose policy has run out (rule W14).
+                None => Box::pin(std::future::ready(Ok(()))),
             };
             Box::pin(run.supervise(running))
         })

@@ -256,7 +256,7 @@ impl<T: EntityState> Job<T> {
     /// Inside [`update`](Self::update). Outside that handler it ends the attempt.
     pub async fn keep_steps(&self) -> Result<(), Error> {
         self.run.check_unlocked()?;
-        self.run.keep_steps(false).await;
+        self.run.keep_steps().await;
         Ok(())
     }
 
@@ -316,13 +316,10 @@ impl Run {
         self.or_abort(committed.await).await
     }
 
-    async fn keep_steps(&self, if_exhausted: bool) {
+    async fn keep_steps(&self) {
         let _open = self.branches.open();
         let mut transaction = self.open().await;
-        let kept = self
-            .steps(&mut transaction)
-            .keep_steps(&self.attempt, if_exhausted)
-            .await;
+        let kept = self.steps(&mut transaction).keep_steps(&self.attempt);
         self.commit(transaction, kept).await;
     }
 

@@ -16,7 +16,10 @@ pub(crate) enum Phase {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Order {
-    Start,
+    Start {
+        /// Whether a running job has stored something, and its kind has a handler of failures that may undo that.
+        compensates: bool,
+    },
     Ensure,
     Abort,
     Cancel,
@@ -25,7 +28,7 @@ pub(crate) enum Order {
     OwnStart,
     /// The job's current attempt has succeeded, or has cancelled the job.
     OwnEnd {
-        /// Whether the handler of its failure has asked to keep the steps.
+        /// Whether the handler of its failure has asked to keep the steps, or has done nothing for a job whose policy has run out.
         keeps_steps: bool,
         /// Whether an event that came with `ensure_job` after its wait had timed out is unread (rule W15).
         has_late_event: bool,
@@ -35,8 +38,12 @@ pub(crate) enum Order {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Nothing,
+    /// Fails the transaction, because the job is kept.
+    Refuse,
     /// Ends whatever has this name, and starts a new job.
     Replace,
+    /// Makes the job fail for good, and queues a successor.
+    Supersede,
     /// Starts the job anew, with its mailbox.
     Continue,
     /// Queues a successor, in place of an earlier one.
@@ -48,6 +55,7 @@ pub(crate) enum Action {
     Compensate,
     /// Ends the job, or discards its kept steps. It also drops a successor.
     End,
+    /// Ends the handler of the failure, and keeps the steps. It also drops a successor.
     Keep,
     Resume,
 }
@@ -68,15 +76,23 @@ impl Phase {
                     !matches!(order, OwnStart | OwnEnd { .. }),
                     "E19: a job that has ended has no attempt"
                 );
-                match order {
-                    Start | Ensure => Action::Replace,
-                    Cancel if self == Self::Kept => Action::End,
-                    Resume if self == Self::Kept => Action::Resume,
+                match (self, order) {
+                    (Self::Absent, Start { .. } | Ensure) => Action::Replace,
+                    (Self::Absent, _) => Action::Nothing,
+                    (_, Start { .. } | Ensure) if mutated(Mutant::StartDiscardsKeptJob) => {
+                        Action::Replace
+                    }
+                    (_, Start { .. }) => Action::Refuse,
+                    (_, Cancel) => Action::End,
+                    (_, Resume) => Action::Resume,
                     _ => Action::Nothing,
                 }
             }
             Self::Running => match order {
-                Start => Action::Replace,
+                Start { compensates: true } if !mutated(Mutant::ReplacedJobUncompensated) => {
+                    Action::Supersede
+                }
+                Start { .. } => Action::Replace,
                 Ensure | Resume => Action::Nothing,
                 Abort => Action::Compensate,
                 OwnStart => Action::Continue,
@@ -88,14 +104,17 @@ impl Phase {
                 Cancel | OwnEnd { .. } => Action::End,
             },
             Self::Compensating { has_successor } => match order {
-                Start if mutated(Mutant::StartDropsCompensation) => Action::Replace,
+                Start { .. } if mutated(Mutant::StartDropsCompensation) => Action::Replace,
                 Ensure if has_successor => Action::Nothing,
-                Start | Ensure => Action::QueueSuccessor,
+                Start { .. } | Ensure => Action::QueueSuccessor,
                 Abort if has_successor => Action::DropSuccessor,
                 Abort | Resume => Action::Nothing,
+                OwnEnd { .. } if has_successor && mutated(Mutant::SuccessorDiscardsKeptJob) => {
+                    Action::StartSuccessor
+                }
+                OwnEnd { keeps_steps, .. } if keeps_steps => Action::Keep,
                 OwnStart | OwnEnd { .. } if has_successor => Action::StartSuccessor,
                 OwnStart => Action::Continue,
-                OwnEnd { keeps_steps, .. } if keeps_steps => Action::Keep,
                 Cancel | OwnEnd { .. } => Action::End,
             },
         }
@@ -120,7 +139,8 @@ mod tests {
     #[test]
     fn w14_only_a_cancellation_ends_a_compensation_from_outside() {
         for has_successor in [false, true] {
-            for order in [Order::Start, Order::Ensure, Order::Abort, Order::Resume] {
+            let start = Order::Start { compensates: true };
+            for order in [start, Order::Ensure, Order::Abort, Order::Resume] {
                 let action = Phase::Compensating { has_successor }.on(order);
                 let harmless = [
                     Action::Nothing,

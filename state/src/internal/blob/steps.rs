@@ -123,7 +123,10 @@ impl Blob {
 
     /// Stores what the attempt has noted, such as the errors that the job has handled. Call it once before a commit that is no step or wait.
     pub async fn store_notes(&mut self, job: &Attempt) -> Result<(), Error> {
-        self.steps().note_going_on(job).await?;
+        // A handler of a failure that only releases the lock has not dealt with its job (rule W14).
+        if job.failure.is_none() || self.is_changed() {
+            self.steps().note_going_on(job).await?;
+        }
         self.steps().store_notes(job, None).await
     }
 
@@ -136,12 +139,15 @@ impl Blob {
 
     /// Makes this transaction end the job, whose attempt has succeeded.
     pub async fn finish_job(&mut self, job: &Attempt) -> Result<(), Error> {
+        if self.is_changed() {
+            self.steps().note_handled(job)?;
+        }
         self.steps().finish_job(job).await
     }
 
-    /// Has the job kept when the handler of its failure ends, perhaps only if a policy has run out.
-    pub async fn keep_steps(&mut self, job: &Attempt, if_exhausted: bool) -> Result<(), Error> {
-        self.steps().keep_steps(job, if_exhausted).await
+    /// Has the job kept when the handler of its failure ends.
+    pub fn keep_steps(&mut self, job: &Attempt) -> Result<(), Error> {
+        self.steps().keep_steps(job)
     }
 
     /// Lets a kept job run again. Returns whether there was one.

@@ -9,7 +9,7 @@ use super::Options;
 use super::lines::Line;
 use super::repair::Edit;
 use crate::format::record::{Content, RecordKey, State};
-use crate::format::steps::is_job_map;
+use crate::format::steps::{is_job_map, kept_job_of};
 use crate::types::error::Error;
 use crate::types::limits::{MAX_COLLECTIONS, MAX_ITEM_BYTES, MAX_NAME_BYTES, MAX_ROW_BYTES};
 use crate::wire::{Import, MAX_IMPORTED_INDEX};
@@ -22,6 +22,9 @@ const EXPIRES_SOON_MS: u64 = 3_600_000;
 pub(super) struct KeyPlan {
     has_entity: bool,
     has_rows: bool,
+    /// Whether its entity has a job that is running or kept.
+    has_jobs: bool,
+    has_job_rows: bool,
     /// Whether its entity has had a further line, so that the next messages replace the earlier ones.
     is_repeated: bool,
     /// The number of its first line with messages that count.
@@ -42,6 +45,11 @@ impl KeyPlan {
 
     pub(super) fn replaces_messages(&self) -> bool {
         self.messages_line.is_some() || (self.has_entity && !self.keeps_messages)
+    }
+
+    /// Whether its jobs must not run before its rows are written (rule W31).
+    pub(super) fn holds_jobs(&self) -> bool {
+        self.has_jobs && self.has_job_rows
     }
 
     /// An expiry to set after the rows. Rows that follow an expiry would start a new entity, which never expires.
@@ -203,12 +211,15 @@ impl Plan {
                 }
                 let is_imminent = |ms: &u64| *ms < self.now_ms + EXPIRES_SOON_MS;
                 plan.imminent_expiry_ms = head.expires_ms.filter(is_imminent);
+                plan.has_jobs |= !head.jobs.is_empty()
+                    || head.maps.keys().any(|name| kept_job_of(name).is_some());
                 plan.is_repeated = plan.has_entity;
                 (plan.has_entity, plan.keeps_messages) = (true, line.entity.messages.is_some());
                 return Ok(Some(content).filter(|content| !content.is_empty()));
             }
             Import::Map { name, rows, .. } => {
                 plan.has_rows = true;
+                plan.has_job_rows |= is_job_map(&name);
                 if !is_job_map(&name) {
                     plan.collection(&name, false)?;
                 }

@@ -328,7 +328,7 @@ impl<R: BufRead + Seek, P: FnMut(Progress)> Run<'_, R, P> {
         self.apply().await
     }
 
-    /// Discards the messages that the file replaces. Once the entities have their rows, it also sets their deferred expiries.
+    /// Discards the messages that the file replaces. Once the entities have their rows, it also lets their jobs run, and sets their deferred expiries.
     async fn finish_keys(&mut self, has_rows: bool) -> Result<(), Error> {
         let keys = Vec::from_iter(&self.plan.keys);
         for chunk in keys.chunks(MAX_BATCH_KEYS) {

@@ -10,8 +10,9 @@ use super::ImportError;
 use super::check::{KeyPlan, KindPlan};
 use super::lines::Line;
 use crate::api::client::EntityClient;
-use crate::format::head::Head;
+use crate::format::head::{Collection, Head};
 use crate::format::record::{Content, RecordKey};
+use crate::format::steps::IMPORT_MAP;
 use crate::mutants::{Mutant, mutated};
 use crate::operator::parts::Address;
 use crate::types::error::{Error, ErrorKind};
@@ -184,11 +185,15 @@ impl Requests<'_> {
             }
             let mut import = line.entity.to_import()?;
             match &mut import {
-                Import::Entity(content, head)
-                    if plan.and_then(KeyPlan::deferred_expiry_ms).is_some() =>
-                {
-                    head.expires_ms = None;
-                    content.edit_head(|head| head.expires_ms = None);
+                Import::Entity(content, head) => {
+                    if plan.and_then(KeyPlan::deferred_expiry_ms).is_some() {
+                        head.expires_ms = None;
+                        content.edit_head(|head| head.expires_ms = None);
+                    }
+                    if plan.is_some_and(KeyPlan::holds_jobs) {
+                        head.maps
+                            .insert(IMPORT_MAP.to_owned(), Collection::default());
+                    }
                 }
                 Import::Messages(messages) => {
                     for (at, (id, ..)) in messages.iter_mut().enumerate() {
@@ -215,6 +220,14 @@ impl Requests<'_> {
         has_rows: bool,
     ) -> Result<u64, Error> {
         let (kind, key) = kind_and_key(entity);
+        if has_rows && plan.holds_jobs() {
+            let unmark = Import::Map {
+                name: IMPORT_MAP.to_owned(),
+                is_first: true,
+                rows: Vec::new(),
+            };
+            self.import(entity, unmark).await?;
+        }
         if plan.has_only_messages() {
             let empty = Import::Entity(Content::default(), Head::default());
             self.import(entity, empty).await?;

@@ -121,7 +121,7 @@ pub async fn kept_jobs(
     notes(client, List::Kept, range, cursor, FailedJob::new).await
 }
 
-/// The jobs that have left signals unread: those that raise a condition, or all others.
+/// The jobs that have left signals unread: those of strict kinds, or all others.
 pub async fn unread_jobs(
     client: &EntityClient,
     are_reported: bool,

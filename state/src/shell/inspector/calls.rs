@@ -106,6 +106,15 @@ impl Inspector {
                 revision,
                 repair: how,
             } => repair(kind, job, how, Expected::Revision(revision)).await,
+            Inspect::DiscardUnread {
+                kind,
+                job,
+                since_ms,
+            } => {
+                let entity = RecordKey::checked(&kind, key)?;
+                let was_found = self.discard_unread(owned, &entity, &job, since_ms);
+                Ok(encode(&was_found.await?))
+            }
             Inspect::RepeatTimer(kind, name, rule) => {
                 self.kinds.by_name(&kind)?;
                 let mut transaction =

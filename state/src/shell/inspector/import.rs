@@ -11,9 +11,11 @@ use crate::engine::Access;
 use crate::engine::rows::Outgoing;
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::index::{EXPLICIT, IndexId};
-use crate::format::record::{Content, Fingerprint, RecordKey, Subject, quote, redact};
+use crate::format::record::{
+    BYTES_VERSION, Content, Fingerprint, RecordKey, State, Subject, quote, redact,
+};
 use crate::format::rejected;
-use crate::format::steps::{SHARED_MAP, job_of, kept_job_of, kept_map_of};
+use crate::format::steps::{IMPORT_MAP, SHARED_MAP, job_of, kept_job_of, kept_map_of};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::records::Records;
@@ -264,6 +266,14 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             }
             content.edit_head(|head| *head = new);
             *writer.content = content;
+            // Rule W31: the mark is committed with the jobs, so none runs without its steps.
+            if named.maps.contains_key(IMPORT_MAP) {
+                let mark = State {
+                    version: BYTES_VERSION,
+                    data: Bytes::new(),
+                };
+                writer.put(IMPORT_MAP, b"unfinished", Some(Ok(mark)));
+            }
         }
         Import::Map {
             name,

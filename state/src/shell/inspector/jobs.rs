@@ -161,6 +161,30 @@ impl Inspector {
             .map(Some)
     }
 
+    /// Deletes unread signals, a page in each commit. Returns whether there were any since this time.
+    pub(super) async fn discard_unread(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+        job: &str,
+        since_ms: u64,
+    ) -> Result<bool, Error> {
+        let (mut was_found, mut has_more) = (false, true);
+        while has_more {
+            let mut transaction = Transaction::open(&self.records, owned, entity, None).await?;
+            let left = transaction.draft().content.head().left.get(job);
+            let is_found = left.is_some_and(|left| left.since_ms == since_ms);
+            let mut steps = transaction.draft_mut().steps(&self.records);
+            has_more = is_found && steps.discard_unread(job).await?;
+            transaction.commit(&self.records, Commit::default()).await?;
+            was_found |= is_found;
+        }
+        if was_found {
+            tracing::warn!(node = %self.node.name(), %entity, job, "an operator has discarded unread signals");
+        }
+        Ok(was_found)
+    }
+
     /// Responds with whether the job was there as expected.
     pub(super) async fn repair_job(
         &self,

@@ -18,7 +18,7 @@ use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
 use crate::format::record::{Content, RecordKey};
-use crate::format::steps::{Progress, RETRY};
+use crate::format::steps::{IMPORT_MAP, Progress, RETRY};
 use crate::format::tickets::{Failures, TicketState};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -41,6 +41,7 @@ const DEFERRAL: Duration = Duration::from_secs(10);
 /// How long a job may take to ask for the tickets that it has from earlier attempts, if it runs other steps.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 const LOST: &str = "its node crashed or was cut off during the attempt";
+const HALF_IMPORTED: &str = "an import of this entity has not finished; import the file again";
 
 /// The owner's work on the record of a job. `None`, from all its methods: the store or the shard was not available.
 struct Run<'a> {
@@ -112,12 +113,46 @@ impl Scheduler {
         // A scan can find the record before this node knows that its commit has succeeded.
         job.sync_shard().await.ok()?;
         match run.prepare().await {
-            Ok(Some(attempt)) => run.advance(guard, attempt).await,
+            Ok(Some((attempt, false))) => run.advance(guard, attempt).await,
+            Ok(Some((attempt, true))) => {
+                attempt.fails(Failed::Excusably);
+                run.failed(&attempt, HALF_IMPORTED).await
+            }
             Ok(None) => run.delete(),
             Err(error) if error.kind() == ErrorKind::Unreadable => run.defer(),
             Err(_) => None,
         }
     }
+
+    /// Rule W30: stops the jobs that delay the expiry of an entity. After a rejected commit, a later sweep tries again.
+    pub(super) async fn stop_overdue_jobs(
+        &self,
+        owned: OwnedShard,
+        entity: &RecordKey,
+    ) -> Option<()> {
+        let records = &self.records;
+        let stopped = async {
+            let mut transaction = Transaction::open(records, owned, entity, None).await?;
+            let mut steps = transaction.draft_mut().steps(records);
+            steps.stop_overdue_jobs().await?;
+            transaction.commit(records, Commit::default()).await
+        };
+        match stopped.await {
+            Err(error) if is_rejection(&error) => {
+                tracing::warn!(node = %self.node.name(), %entity, %error, "the jobs of an entity that expires cannot be stopped");
+                Some(())
+            }
+            stopped => stopped.ok(),
+        }
+    }
+}
+
+/// Whether repeating the commit at once would not help.
+fn is_rejection(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Full | ErrorKind::TooLarge | ErrorKind::Unreadable
+    )
 }
 
 impl Run<'_> {
@@ -158,8 +193,8 @@ impl Run<'_> {
         Some(())
     }
 
-    /// The next attempt, unless the entity has lost the job.
-    async fn prepare(&self) -> Result<Option<Attempt>, Error> {
+    /// The next attempt, unless the entity has lost the job, and whether an import has yet to write its rows (rule W31).
+    async fn prepare(&self) -> Result<Option<(Attempt, bool)>, Error> {
         let content = self
             .scheduler
             .records
@@ -182,7 +217,9 @@ impl Run<'_> {
         let job = self
             .read()
             .ok_or_else(|| self.scheduler.custody.unavailable())?;
-        Ok(Some(Attempt {
+        let is_half_imported =
+            content.head().maps.contains_key(IMPORT_MAP) && !mutated(Mutant::HalfImportedJobRuns);
+        let attempt = Attempt {
             name: name.clone(),
             number: job.attempt(),
             failure,
@@ -193,7 +230,8 @@ impl Run<'_> {
             state: Default::default(),
             stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
             progressed: Default::default(),
-        }))
+        };
+        Ok(Some((attempt, is_half_imported)))
     }
 
     async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
@@ -506,14 +544,7 @@ impl Run<'_> {
                 .map(|()| is_current)
         });
         match committed.await {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::Full | ErrorKind::TooLarge | ErrorKind::Unreadable
-                ) =>
-            {
-                self.defer().and(None)
-            }
+            Err(error) if is_rejection(&error) => self.defer().and(None),
             committed => committed.ok(),
         }
     }

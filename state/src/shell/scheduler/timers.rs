@@ -146,6 +146,10 @@ impl Scheduler {
                     .ok()?;
             }
             (None, _) => {
+                let has_jobs = held.step(|shard, hold| shard.has_overdue_jobs(hold, now));
+                if has_jobs.ok()? {
+                    Box::pin(self.stop_overdue_jobs(owned(guard), &held.hold.key)).await?;
+                }
                 let budget = self.records.capacity().replies;
                 if let Some(reason) = held
                     .step(|shard, hold| shard.sweep(hold, budget, now))

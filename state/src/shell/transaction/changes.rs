@@ -16,9 +16,11 @@ use crate::types::retry::RetryPolicy;
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
 pub enum JobChange {
-    /// Starts it, in place of one with that name.
+    /// Starts it, in place of a running one. It fails for one that is kept.
     Start(Option<RetryPolicy>),
-    /// Starts it unless it is running.
+    /// Starts it, once the handler of failures has compensated for a running one.
+    Supersede(Option<RetryPolicy>),
+    /// Starts it unless it is running or kept.
     Ensure(Option<RetryPolicy>),
     /// Ends it, or discards its kept steps.
     Cancel,

@@ -131,11 +131,14 @@ impl Draft {
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.
     pub(crate) fn has_job(&self, job: &str) -> bool {
-        let mut queued = self.changes.queued_jobs.iter();
-        match queued.rfind(|(name, _)| name == job) {
-            Some((_, change)) => !matches!(change, JobChange::Cancel),
-            None => self.content.head().jobs.contains_key(job),
+        let (head, queued) = (self.content.head(), self.changes.queued_jobs.iter());
+        let (mut has_job, mut is_kept) = (head.jobs.contains_key(job), head.kept.contains_key(job));
+        for (_, change) in queued.filter(|(name, _)| name == job) {
+            let cancels = matches!(change, JobChange::Cancel);
+            is_kept &= !cancels;
+            has_job = !cancels && !is_kept;
         }
+        has_job
     }
 
     /// A deletion also ends the handlers of failures, which may have had something left to undo (rule W14).

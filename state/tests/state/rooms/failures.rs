@@ -12,12 +12,12 @@ use super::*;
 use crate::conditions::reason;
 use crate::counter::sleep;
 
-fn without_compensation() -> EntitiesBuilder {
+pub(super) fn without_compensation() -> EntitiesBuilder {
     Entities::builder().kind(kind().job("order", order))
 }
 
 /// The carrier is down for the first two tries. Each try notes its id.
-async fn charge_and_ship(job: Job<Room>) -> Result<(), BoxError> {
+pub(super) async fn charge_and_ship(job: Job<Room>) -> Result<(), BoxError> {
     _ = job.step("card", |_| fail("card", "declined")).await;
     succeed(&job, "charge").await?;
     let ship = async |own: StepTry| {
@@ -30,12 +30,12 @@ async fn charge_and_ship(job: Job<Room>) -> Result<(), BoxError> {
 }
 
 impl World {
-    async fn failed_jobs(&self) -> Vec<FailedJob> {
+    pub(super) async fn failed_jobs(&self) -> Vec<FailedJob> {
         let listed = self.client.failed_jobs(None, None);
         listed.try_collect().await.unwrap()
     }
 
-    async fn await_failed_job(&self) -> FailedJob {
+    pub(super) async fn await_failed_job(&self) -> FailedJob {
         self.await_no_job().await;
         self.failed_jobs().await.pop().expect("the job is kept")
     }

@@ -4,6 +4,7 @@ mod archive;
 mod backlogs;
 mod calls;
 mod collections;
+mod discards;
 mod failures;
 mod feed;
 mod following;

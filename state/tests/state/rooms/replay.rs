@@ -34,7 +34,12 @@ fn w11_a_woken_job_reads_its_outcomes_in_pages() {
         world.await_wait("first").await;
         world
             .change("a", async |mut room| {
-                assert!(room.send_event("order", "item", &2).await.unwrap())
+                assert!(
+                    room.send_event("order", "item", &2)
+                        .await
+                        .unwrap()
+                        .is_accepted()
+                )
             })
             .await;
         world.signal("first", 1).await;

@@ -111,7 +111,11 @@ impl World {
     /// Returns whether the signal was accepted.
     pub(super) async fn signal(&self, name: &'static str, value: u64) -> bool {
         self.change("a", move |mut room| async move {
-            room.is_closed = room.signal_job("order", name, &value).await.unwrap();
+            room.is_closed = room
+                .signal_job("order", name, &value)
+                .await
+                .unwrap()
+                .is_accepted();
         })
         .await;
         self.room().await.is_closed
@@ -475,7 +479,12 @@ fn w5_steps_are_deleted_with_their_job() {
             world.await_wait("payment").await;
             let end = move |mut room: Entity<Room>| async move {
                 match ending {
-                    0 => assert!(room.signal_job("order", "payment", &1).await.unwrap()),
+                    0 => assert!(
+                        room.signal_job("order", "payment", &1)
+                            .await
+                            .unwrap()
+                            .is_accepted()
+                    ),
                     1 => assert!(room.cancel_job("order")),
                     2 => room.delete(),
                     _ => room.expire_after(Duration::from_secs(1)),
@@ -518,7 +527,12 @@ fn steps_have_limits_of_their_own() {
                 .change("a", move |mut room| async move {
                     for number in 0..funk_state::limits::MAX_UNREAD_SIGNALS / 4 {
                         let name = format!("{round} {number}");
-                        assert!(room.signal_job("order", &name, &1).await.unwrap());
+                        assert!(
+                            room.signal_job("order", &name, &1)
+                                .await
+                                .unwrap()
+                                .is_accepted()
+                        );
                         // In place of so many steps.
                         SCORES.named("funk.job order").put(&mut room, name, &1);
                     }

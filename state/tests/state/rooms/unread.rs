@@ -73,7 +73,12 @@ fn w15_an_event_that_comes_with_ensure_job_restarts_a_job_that_is_ending() {
         world
             .change("a", async |mut room| {
                 room.ensure_job("order");
-                assert!(room.send_event("order", "item", &1).await.unwrap());
+                assert!(
+                    room.send_event("order", "item", &1)
+                        .await
+                        .unwrap()
+                        .is_accepted()
+                );
             })
             .await;
         assert_eq!(world.outcome().await, JobOutcome::NoResult);

@@ -275,7 +275,12 @@ fn w8_a_signal_between_a_wait_and_its_suspension_wakes_the_job() {
             .change("a", async |mut room| {
                 // Meanwhile the attempt ends, so the signal cannot wake it.
                 sleep(300).await;
-                assert!(room.signal_job("order", "go", &1).await.unwrap());
+                assert!(
+                    room.signal_job("order", "go", &1)
+                        .await
+                        .unwrap()
+                        .is_accepted()
+                );
             })
             .await;
         locking.await.unwrap().unwrap();
@@ -323,7 +328,12 @@ fn w9_events_reach_a_job_that_starts_itself_anew_once_and_in_order() {
                         room.start_job("order");
                     }
                     room.ensure_job("order");
-                    assert!(room.send_event("order", "item", &event).await.unwrap());
+                    assert!(
+                        room.send_event("order", "item", &event)
+                            .await
+                            .unwrap()
+                            .is_accepted()
+                    );
                 }
             })
             .await;

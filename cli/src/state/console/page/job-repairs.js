@@ -1,4 +1,4 @@
-// The buttons that resume, retry and cancel one job, or all that match a filter.
+// The buttons that resume, retry, cancel and discard one job, or all that match a filter.
 
 import { entityOf, get, post } from './api.js';
 import { entityCommand, stateCommand } from './commands.js';
@@ -14,25 +14,21 @@ const RESUME = {
   label: 'Resume', done: 'Resumed', repair: 'retry',
   effect: 'A resumed job continues at the step that has failed. Its finished steps keep their results, and do not run again.',
 };
-const DISCARD = {
-  label: 'Discard', done: 'Discarded', repair: 'cancel', isDestructive: true,
-  effect: 'This deletes the kept steps, so the job can never be resumed. What its steps have done is not undone.',
-};
+const discard = (effect) => ({ label: 'Discard', done: 'Discarded', repair: 'discard', isDestructive: true, effect });
+const DISCARD = discard('A discarded job ends at once, and its steps are deleted. No handler runs, so what its steps have done is not undone.');
+const DISCARD_KEPT = discard('This deletes the kept steps, so the job can never be resumed. What its steps have done is not undone.');
+const DISCARD_UNREAD = discard('This deletes the signals and events that the job has left unread, so the program never gets them.');
 const RETRY = {
   label: 'Retry', done: 'Retried', repair: 'retry',
   effect: 'A retried job runs at once, without waiting for its backoff. Its finished steps keep their results, and do not run again.',
 };
 const CANCEL = {
   label: 'Cancel', done: 'Cancelled', repair: 'cancel', isDestructive: true,
-  effect: 'A cancelled job ends at once, and its steps are deleted. No handler runs, so what its steps have done is not undone.',
-};
-const COMPENSATE = {
-  label: 'Compensate and cancel', done: 'Cancelled', repair: 'compensate', isDestructive: true,
   effect: "This cancels the job, and runs the program's handler of failed jobs, which can undo its steps. Without such a handler the job just ends.",
 };
-const REPAIRS = { failed: [RESUME, DISCARD], failing: [RETRY, COMPENSATE, CANCEL], compensating: [RETRY, CANCEL], unread: [] };
+const REPAIRS = { failed: [RESUME, DISCARD_KEPT], failing: [RETRY, CANCEL, DISCARD], compensating: [RETRY, DISCARD], unread: [DISCARD_UNREAD] };
 
-const repairsFor = (state) => REPAIRS[state] ?? [COMPENSATE, CANCEL];
+const repairsFor = (state) => REPAIRS[state] ?? [CANCEL, DISCARD];
 const subcommand = ({ repair }) => (repair === 'retry' ? 'retry' : 'cancel');
 
 /** A row of a list has no room for all of them. */
@@ -42,10 +38,11 @@ export function jobButtons(job, { isBrief } = {}) {
     title: `${how.label} the job ${oneLine(job.job)} of ${oneLine(job.kind)} ${shorten(keyText(job), 80)}?`,
     label: `${how.label} the job`,
     // Without a revision, the command would not check the job.
-    command: () => job.revision && entityCommand(subcommand(how), job, { job: job.job, revision: job.revision, compensate: how === COMPENSATE }),
+    command: () => job.revision && entityCommand(subcommand(how), job, { job: job.job, revision: job.revision, discard: how.repair === 'discard' }),
     request: () => ['api/repair', { ...entityOf(job), action: 'job', repair: JSON.stringify(how.repair), job: job.job, revision: job.revision }],
   });
-  return h('div.buttons', repairsFor(job.state).filter((how) => !isBrief || how !== COMPENSATE).map(buttonFor));
+  const all = repairsFor(job.state);
+  return h('div.buttons', all.filter((how) => !(isBrief && how === DISCARD && all.includes(CANCEL))).map(buttonFor));
 }
 
 function preview({ groups, further_groups: further, file_error: fileError }) {
@@ -92,7 +89,7 @@ async function repairAll(how, filter) {
   if (plan.count === 0) return draw({ body: h('p', 'No job matches any more.'), command: null });
 
   let rate = DEFAULT_RATE;
-  const flags = () => ({ ...filter, compensate: how === COMPENSATE, listed: plan.file, rate: rate !== DEFAULT_RATE && rate });
+  const flags = () => ({ ...filter, discard: how.repair === 'discard', listed: plan.file, rate: rate !== DEFAULT_RATE && rate });
   const show = (body, further) => draw({ body, command: plan.file && stateCommand(subcommand(how), [], flags()), ...further });
   const confirm = (values) => {
     rate = values.rate;

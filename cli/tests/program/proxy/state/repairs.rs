@@ -279,13 +279,59 @@ fn w14_failed_jobs_are_listed_resumed_and_discarded_by_filters() {
     );
 
     site.state("retry --failed --dry-run").succeeds();
-    site.state("cancel --failed --compensate")
-        .fails(2, &["resume it first"]);
-    site.state("cancel --failed --job mail").succeeds();
+    site.state("cancel --failed").fails(2, &["--discard"]);
+    site.state("cancel proxy c --job mail --compensate")
+        .fails(1, &["--discard"]);
+    site.state("cancel --failed --job mail --discard")
+        .succeeds();
     assert_eq!(keys("--failed"), "ab");
     site.state("retry --failed --error down --rate 10")
         .succeeds();
     let resumed = site.proxy.next("POST /job");
     assert_eq!(resumed.request.header("funk-failure"), None);
     assert_eq!([keys("--failed"), keys("--state running")], ["b", "a"]);
+}
+
+#[test]
+fn w14_a_second_start_and_a_plain_cancel_compensate_and_only_a_discard_does_not() {
+    let site = Site::new("state-compensated-jobs", "");
+    let start = |path| assert_eq!(site.change("a", &[("PUT", path, "")]), 200);
+    let reserve = || {
+        let job = site.proxy.next("POST /job");
+        assert_eq!(job.request.header("funk-failure"), None);
+        job.state("PUT", "/steps/reserve").is(204, "");
+        job
+    };
+    let compensation = |reason| {
+        let handler = site.proxy.next("POST /job");
+        let failure = handler.request.header("funk-failure");
+        assert!(
+            failure.is_some_and(|text| text.contains(reason)),
+            "{failure:?}"
+        );
+        handler
+    };
+    start("/jobs/book");
+    let _replaced = reserve();
+    // A program that does not ask for compensation may not know `funk-failure`.
+    start("/jobs/book");
+    let _compensated = reserve();
+    start("/jobs/book?compensate=true");
+    compensation("replaced").respond(200, "");
+    let _cancelled = reserve();
+    assert_eq!(
+        site.change("a", &[("PUT", "/jobs/book/signals/paid", "1")]),
+        200
+    );
+
+    site.state("cancel proxy a --job book").succeeds();
+    let _discarded = compensation("operator");
+    site.state("cancel --state compensating")
+        .fails(2, &["--discard"]);
+    site.state("cancel --state compensating --discard")
+        .succeeds();
+    site.state("cancel --state unread").fails(2, &["--discard"]);
+    let discarded = site.state("cancel --state unread --discard");
+    assert_eq!(discarded.succeeds(), "discarded 1 job\n");
+    assert_eq!(site.state("jobs").succeeds(), "");
 }

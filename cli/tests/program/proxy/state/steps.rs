@@ -112,8 +112,8 @@ fn steps_that_fail_for_good_are_posted_with_the_reason() {
 
     state(&scratch, &proxy, "retry proxy k --job b").succeeds();
     let _hanging = attempt(&proxy, "1", Some("no%20stock"));
-    state(&scratch, &proxy, "cancel proxy k --job b").succeeds();
-    state(&scratch, &proxy, "cancel proxy k --job b").fails(1, &["no such job"]);
+    state(&scratch, &proxy, "cancel proxy k --job b --discard").succeeds();
+    state(&scratch, &proxy, "cancel proxy k --job b --discard").fails(1, &["no such job"]);
     assert_eq!(state(&scratch, &proxy, "jobs").succeeds(), "");
 }
 

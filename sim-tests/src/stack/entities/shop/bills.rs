@@ -98,7 +98,9 @@ impl Shop {
         }
         let number = bill.sent;
         match act {
-            Act::Send => bill.sent += u64::from(bill.send_event(JOB, EVENT, &number).await?),
+            Act::Send => {
+                bill.sent += u64::from(bill.send_event(JOB, EVENT, &number).await?.is_accepted())
+            }
             Act::Approve => _ = bill.signal_job(JOB, "approve", &()).await?,
             Act::Reject => _ = bill.signal_job(JOB, "reject", &()).await?,
             Act::Abort => bill.owes_compensation |= bill.abort_job(JOB, "on purpose").await?,

@@ -156,7 +156,7 @@ impl Shop {
     async fn pay(self, mut order: Entity<Order>) -> <Pay as Message>::Reply {
         let (payment, has_job) = (stamp(), order.has_job(JOB));
         let signal = order.signal_job(JOB, PAYMENT, &payment).await;
-        let is_accepted = signal.map_err(drop)?;
+        let is_accepted = signal.map_err(drop)?.is_accepted();
         let Some(process) = order.process.filter(|_| has_job) else {
             self.expect("W2", !is_accepted, || "a signal has no job".to_owned());
             return Ok(None);

@@ -5,9 +5,9 @@ use crate::format::head::Head;
 use crate::format::job_notes::{Kept, MAX_NOTED_REASON_BYTES};
 use crate::format::record::State;
 use crate::format::steps::{
-    EXHAUSTED, FAILURE, FINAL, HANDLER, HANDLER_SIGNAL, KEEP, KEPT, LEFT, RESUMED, SEED,
-    SHARED_MAP, begun_row, event_row, kept_job_of, kept_map_of, map_of, signal_row, step_row,
-    wait_row,
+    EXHAUSTED, EXPIRED_REASON, FAILURE, FINAL, HANDLED, HANDLER, HANDLER_SIGNAL, KEEP, KEPT, LEFT,
+    REPLACED_REASON, RESUMED, SEED, SHARED_MAP, begun_row, event_row, kept_job_of, kept_map_of,
+    map_of, signal_row, step_row, wait_row,
 };
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
@@ -53,28 +53,33 @@ impl Writer<'_> {
 }
 
 impl Steps<'_> {
-    /// Has the job kept when the handler of its failure ends. `if_exhausted` is for a program that has no such handler.
-    pub(crate) async fn keep_steps(
-        &mut self,
-        attempt: &Attempt,
-        if_exhausted: bool,
-    ) -> Result<(), Error> {
+    /// Has the job kept when the handler of its failure ends.
+    pub(crate) fn keep_steps(&mut self, attempt: &Attempt) -> Result<(), Error> {
         self.check_current(attempt)?;
-        let (job, gateway) = (&attempt.name, &self.writer.records.gateway);
-        if attempt.failure.is_none() {
-            return Err(Error::invalid(
+        match attempt.failure.as_deref() {
+            None => Err(Error::invalid(
                 "only the handler of a failure can keep the steps of its job",
-            ));
+            )),
+            // Such a job has no fault to repair, and would hold up its successor or the expiry.
+            Some(REPLACED_REASON | EXPIRED_REASON) => Ok(()),
+            Some(_) => {
+                self.writer.records.gateway.check_indexes()?;
+                self.put(&attempt.name, KEEP, text(""))
+            }
         }
-        if if_exhausted
-            && (!gateway.keeps_jobs()
-                || self.get(job, EXHAUSTED).await?.is_none()
-                || mutated(Mutant::ExhaustedJobVanishes))
+    }
+
+    /// Whether a policy has run out, and no handler of the failure has begun a step or a wait, or has changed anything.
+    pub(super) async fn is_left_unhandled(&self, job: &str) -> Result<bool, Error> {
+        if !self.writer.records.gateway.keeps_jobs()
+            || self.get(job, EXHAUSTED).await?.is_none()
+            || mutated(Mutant::ExhaustedJobVanishes)
         {
-            return Ok(());
+            return Ok(false);
         }
-        gateway.check_indexes()?;
-        self.put(job, KEEP, text(""))
+        let (map, items) = (map_of(job), Items::prefix(HANDLED));
+        Ok(self.view().items(&map, &items, 1).await?.is_empty()
+            || mutated(Mutant::CompensatedJobKept))
     }
 
     /// Ends the handler of a failure, and keeps the job's map and its mailbox.
@@ -113,7 +118,7 @@ impl Steps<'_> {
         for (name, _) in self.take_rows(job, HANDLER_SIGNAL).await? {
             self.remove(job, &signal_row(&name));
         }
-        for row in [FAILURE, EXHAUSTED, KEPT] {
+        for row in [FAILURE, EXHAUSTED, KEPT, HANDLED] {
             self.remove(job, row);
         }
         if mutated(Mutant::ResumedJobGetsNewSeed) {
@@ -122,6 +127,7 @@ impl Steps<'_> {
         let resumed: Option<u32> = self.view().job_json(job, RESUMED).await?;
         self.put(job, RESUMED, json(&resumed.unwrap_or(0).saturating_add(1)))?;
         self.writer.remove_outcome(job);
+        self.writer.note_if_overdue(job);
         self.writer.renew_job(job, None);
         Ok(())
     }
@@ -137,6 +143,8 @@ impl Steps<'_> {
     }
 
     /// The job does something for the first time, which may depend on its errors so far. So they must stay (rule W6).
+    ///
+    /// If the handler of a failure does so, it has dealt with the job, which is then not kept.
     pub(crate) async fn note_going_on(&mut self, attempt: &Attempt) -> Result<(), Error> {
         if attempt.failure.is_none()
             && lock(&attempt.stored).may_have_errors()
@@ -144,7 +152,15 @@ impl Steps<'_> {
         {
             self.take_rows(&attempt.name, FINAL).await?;
         }
-        Ok(())
+        self.note_handled(attempt)
+    }
+
+    /// Notes that the handler of a failure changes something, unless that has already ended or restarted the job.
+    pub(crate) fn note_handled(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        match self.id_of(&attempt.name) == Some(attempt.id) {
+            true => self.note_handlers(attempt, HANDLED, ""),
+            false => Ok(()),
+        }
     }
 
     /// Removes and returns the first rows with a prefix, each with the name that follows it.

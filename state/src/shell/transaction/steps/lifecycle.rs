@@ -1,12 +1,16 @@
 //! The changes of a job's name, id and map that need no read (rules W5 and E19).
 
 use super::json;
-use crate::format::steps::{RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row};
+use crate::format::steps::{
+    OVERDUE, RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row,
+};
 use crate::format::tickets::{Ticket, TicketState};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::changes::JobChange;
+use crate::types::error::Error;
 use crate::types::ids::JobId;
+use crate::types::limits::MAX_JOBS;
 use crate::types::retry::RetryPolicy;
 
 impl Writer<'_> {
@@ -16,8 +20,38 @@ impl Writer<'_> {
         let is_known = head.jobs.contains_key(job) || head.kept.contains_key(job);
         if is_known || !self.changes.queued_jobs.is_empty() {
             self.changes.queued_jobs.push((job.to_owned(), change));
-        } else if let JobChange::Start(policy) | JobChange::Ensure(policy) = change {
+        } else if let JobChange::Start(policy)
+        | JobChange::Supersede(policy)
+        | JobChange::Ensure(policy) = change
+        {
+            self.check_room_for_job();
             self.begin_job(job, policy);
+            self.note_if_overdue(job);
+        }
+    }
+
+    /// Rule W14: any job may come to be kept, so a new one needs room beside those that are. The head's limits cover an entity without any.
+    pub(super) fn check_room_for_job(&mut self) {
+        let head = self.content.head();
+        if head.kept.is_empty() || mutated(Mutant::KeptJobsUncounted) {
+            return;
+        }
+        let count = head.jobs.len() + head.kept.len() + 1;
+        if let Err(error) =
+            Error::check_size("the number of running and kept jobs", count, MAX_JOBS)
+        {
+            let remedy = "; resume or discard those that `funk state jobs --failed` lists";
+            let error = error.map_message(|text| text + remedy);
+            self.changes.error.get_or_insert(error);
+        }
+    }
+
+    /// Rule W30: an expiry does not stop a job that is started or resumed after its time.
+    pub(super) fn note_if_overdue(&mut self, job: &str) {
+        if let Some(at) = self.content.past_expiry_ms(self.records.node.now_ms())
+            && !mutated(Mutant::ExpiryStopsLaterJobs)
+        {
+            self.put(&map_of(job), OVERDUE.as_bytes(), Some(Ok(json(&at))));
         }
     }
 

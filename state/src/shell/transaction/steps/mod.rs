@@ -43,7 +43,9 @@ use super::attempt::Attempt;
 use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, State};
-use crate::format::steps::{EXHAUSTED, FAILURE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of};
+use crate::format::steps::{
+    EXHAUSTED, FAILURE, OVERDUE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of,
+};
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
@@ -95,7 +97,7 @@ impl Reader<'_> {
 
     /// The version under which a job with so many rows began (rule W16). `None` if its code has stored nothing yet.
     pub(crate) async fn version(&self, job: &str, rows: u64) -> Result<Option<u32>, Error> {
-        const WITHOUT_CODE: [&str; 4] = [FAILURE, RESUMED, EXHAUSTED, RETRY];
+        const WITHOUT_CODE: [&str; 5] = [FAILURE, RESUMED, EXHAUSTED, RETRY, OVERDUE];
         let stored = self.job_json(job, VERSION).await?;
         if stored.is_some() || rows > WITHOUT_CODE.len() as u64 {
             return Ok(stored.or(Some(1)));

@@ -1,16 +1,15 @@
-//! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5 and W14).
+//! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5, W14 and W30).
 
 use super::{Steps, json, text};
 use crate::engine::jobs::lifecycle::{Action, Order, Phase};
 use crate::format::steps::{
-    EXHAUSTED, FAILURE, KEEP, Mailbox, SHARED_MAP, Source, Successor, failure_row, mailbox_row,
-    result_row, successor_row,
+    EXHAUSTED, EXPIRED_REASON, FAILURE, KEEP, Mailbox, OVERDUE, REPLACED_REASON, SHARED_MAP,
+    Source, Successor, failure_row, mailbox_row, result_row, successor_row,
 };
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::changes::JobChange;
 use crate::types::error::Error;
-use crate::types::limits::MAX_JOBS;
 use crate::types::retry::{RetryPolicy, shortened};
 
 impl Steps<'_> {
@@ -52,16 +51,21 @@ impl Steps<'_> {
         let is_own = self.writer.is_run_by(job);
         let phase = self.phase(job).await?;
         let (order, policy) = match change {
-            JobChange::Cancel if is_own => return self.end_own(job, phase).await,
+            JobChange::Cancel if is_own => return self.end_own(job, phase, true).await,
             JobChange::Cancel => (Order::Cancel, None),
             JobChange::Ensure(_) if is_own => return Ok(()),
             JobChange::Ensure(policy) => (Order::Ensure, policy),
-            JobChange::Start(policy) if is_own => (Order::OwnStart, policy),
-            JobChange::Start(policy) => (Order::Start, policy),
+            JobChange::Start(policy) | JobChange::Supersede(policy) if is_own => {
+                (Order::OwnStart, policy)
+            }
+            JobChange::Start(policy) => (Order::Start { compensates: false }, policy),
+            JobChange::Supersede(policy) => {
+                let compensates = phase == Phase::Running && self.has_stored(job).await?;
+                (Order::Start { compensates }, policy)
+            }
         };
-        if (phase, phase.on(order)) == (Phase::Kept, Action::Replace) {
-            let node = self.writer.records.node.name();
-            tracing::warn!(%node, entity = %self.writer.key, job, "a job that has failed for good is started anew; its kept steps are discarded");
+        if (phase, phase.on(order)) == (Phase::Absent, Action::Replace) {
+            self.writer.check_room_for_job();
         }
         if (phase, order) == (Phase::Running, Order::Ensure) {
             self.writer.changes.ensured.insert(job.to_owned(), policy);
@@ -69,16 +73,44 @@ impl Steps<'_> {
         self.carry_out(job, phase.on(order), policy).await
     }
 
+    /// Whether the code of a job has stored anything. Otherwise the handler of its failure could find nothing to undo.
+    async fn has_stored(&self, job: &str) -> Result<bool, Error> {
+        let rows = self.count_rows(job) as u64;
+        Ok(self.view().version(job, rows).await?.is_some())
+    }
+
+    /// Rule W30: stops the jobs that were running when the time of the entity's expiry came.
+    pub(crate) async fn stop_overdue_jobs(&mut self) -> Result<(), Error> {
+        let content = &self.writer.content;
+        let Some(expires_ms) = content.past_expiry_ms(self.writer.records.node.now_ms()) else {
+            return Ok(());
+        };
+        for job in Vec::from_iter(content.head().jobs.keys().cloned()) {
+            if self.phase(&job).await? != Phase::Running
+                || self.view().job_json(&job, OVERDUE).await? == Some(expires_ms)
+            {
+                continue;
+            }
+            match self.has_stored(&job).await? {
+                true => self.compensate(&job, EXPIRED_REASON).await?,
+                false => self.end_job(&job).await?,
+            }
+        }
+        Ok(())
+    }
+
     /// The job's current attempt has succeeded.
     pub(crate) async fn finish_job(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let (job, has_failed) = (&attempt.name, attempt.failure.is_some());
         let phase = self.phase_of_present(job, has_failed).await?;
-        self.end_own(job, phase).await
+        self.end_own(job, phase, false).await
     }
 
-    async fn end_own(&mut self, job: &str, phase: Phase) -> Result<(), Error> {
+    async fn end_own(&mut self, job: &str, phase: Phase, is_cancelled: bool) -> Result<(), Error> {
         let is_running = phase == Phase::Running;
-        let keeps_steps = !is_running && self.get(job, KEEP).await?.is_some();
+        let keeps_steps = !is_running
+            && (self.get(job, KEEP).await?.is_some()
+                || !is_cancelled && self.is_left_unhandled(job).await?);
         let mut mailbox = self.view().mailbox(job).await?.unwrap_or_default();
         let restart = mailbox.restart.take();
         let restart = restart.filter(|_| is_running).unwrap_or_default();
@@ -103,10 +135,21 @@ impl Steps<'_> {
     ) -> Result<(), Error> {
         match action {
             Action::Nothing => {}
+            Action::Refuse => {
+                return Err(Error::invalid(format!(
+                    "the job {job:?} has failed for good and is kept; resume it with resume_job, or discard its steps with cancel_job before you start it"
+                )));
+            }
             Action::End => self.end_job(job).await?,
             Action::Replace => {
                 self.end_job(job).await?;
                 self.writer.begin_job(job, policy);
+                self.writer.note_if_overdue(job);
+            }
+            Action::Supersede => {
+                self.compensate(job, REPLACED_REASON).await?;
+                let mailbox = None;
+                self.put_successor(job, &Successor { policy, mailbox })?;
             }
             Action::Continue if mutated(Mutant::ContinuedJobLosesSignals) => {
                 self.end_job(job).await?;
@@ -126,18 +169,22 @@ impl Steps<'_> {
                 let mailbox = None;
                 self.put_successor(job, &Successor { policy, mailbox })?;
             }
-            Action::DropSuccessor => self.drop_successor(job).await?,
+            Action::DropSuccessor => _ = self.drop_successor(job).await?,
             Action::StartSuccessor => {
                 let successor = self.successor(job).await?.expect("the phase has one");
                 self.put_shared(successor_row(job), None)?;
                 self.end_job(job).await?;
                 self.writer.begin_job(job, successor.policy);
+                self.writer.note_if_overdue(job);
                 if let Some(mailbox) = &successor.mailbox {
                     self.put_mailbox(job, mailbox)?;
                 }
             }
             Action::Keep => {
-                self.make_room_to_keep().await?;
+                if self.drop_successor(job).await? {
+                    let node = self.writer.records.node.name();
+                    tracing::warn!(%node, entity = %self.writer.key, job, "a queued start is dropped, because its job has failed for good and is kept");
+                }
                 self.keep_job(job).await?;
             }
             Action::Resume => self.restore_job(job).await?,
@@ -162,25 +209,16 @@ impl Steps<'_> {
         Ok(())
     }
 
-    async fn make_room_to_keep(&mut self) -> Result<(), Error> {
-        let all = &self.writer.content.head().kept;
-        let oldest = all.iter().min_by_key(|(_, kept)| kept.failed_ms);
-        let Some((job, _)) = oldest.filter(|_| all.len() >= MAX_JOBS) else {
-            return Ok(());
-        };
-        let (job, node) = (job.clone(), self.writer.records.node.name());
-        tracing::warn!(%node, entity = %self.writer.key, job, "an entity keeps too many failed jobs; the oldest is discarded");
-        self.end_job(&job).await
-    }
-
-    async fn drop_successor(&mut self, job: &str) -> Result<(), Error> {
+    /// Returns whether there was one.
+    async fn drop_successor(&mut self, job: &str) -> Result<bool, Error> {
         let Some(successor) = self.successor(job).await? else {
-            return Ok(());
+            return Ok(false);
         };
         self.put_shared(successor_row(job), None)?;
-        successor
-            .mailbox
-            .map_or(Ok(()), |mailbox| self.release_mailbox(job, &mailbox))
+        if let Some(mailbox) = &successor.mailbox {
+            self.release_mailbox(job, mailbox)?;
+        }
+        Ok(true)
     }
 
     /// Rule W4: from now on the job's attempts go to the handler of its failure. Returns `false` if it has ended or failed already.
@@ -191,6 +229,10 @@ impl Steps<'_> {
         if action != Action::Compensate {
             return self.carry_out(job, action, None).await.map(|()| false);
         }
+        self.compensate(job, reason).await.map(|()| true)
+    }
+
+    async fn compensate(&mut self, job: &str, reason: &str) -> Result<(), Error> {
         // The SDKs take an empty reason for none.
         let reason = text(shortened(if reason.is_empty() {
             "no reason was given"
@@ -205,7 +247,7 @@ impl Steps<'_> {
         if mutated(Mutant::FailureUnreported) {
             self.end_job(job).await?;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Notes that the job has just failed because a policy has run out, in this step if it had one.

@@ -36,6 +36,11 @@ impl Steps<'_> {
         Ok(taken.pop())
     }
 
+    /// For an operator: deletes a page of the signals that no job will read. Returns whether more are left.
+    pub(crate) async fn discard_unread(&mut self, job: &str) -> Result<bool, Error> {
+        Ok(self.take(job, false, SIGNALS_PER_PAGE).await?.1)
+    }
+
     /// Also returns whether signals remain that no job will read.
     async fn take(
         &mut self,

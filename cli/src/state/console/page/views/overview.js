@@ -95,10 +95,12 @@ function pausedCard(limit) {
 
 function problems({ problems: conditions }, hasEntities) {
   const [kept, active, limits] = hasEntities ? [readJobs('kept'), readJobs('active'), readLimits()] : [];
-  const reported = conditions['signals-unread'] && readJobs('reported');
+  const [reported, unread] = conditions['signals-unread'] ? [readJobs('reported'), readJobs('unread')] : [];
+  // Strict kinds have a list of their own. One card counts both.
+  const left = reported?.data?.next ? reported : unread;
   const inboxes = conditions['messages-failing'] && readInboxes();
   const failing = conditions['jobs-failing'];
-  const all = jobsOf([kept, active, reported]);
+  const all = jobsOf([kept, active, reported, unread]);
   // A job that has just failed gets a card once it is kept, or the handler of its failure has begun something.
   const jobs = all.filter((job) => !hasJustFailed(job));
   // A list has the exact number and the errors, so its card takes the place of the condition's.
@@ -106,7 +108,7 @@ function problems({ problems: conditions }, hasEntities) {
     ['jobs-failed', kept, jobCard(jobs, kept, 'failed', ['has failed for good, and can be resumed', 'have failed for good, and can be resumed'])],
     ['jobs-failing', active, jobCard(jobs, active, 'failing', ['is failing, and is retried', 'are failing, and are retried'], failing)],
     ['jobs-failing', active, jobCard(jobs, active, 'compensating', ['has failed for good, and is compensating', 'have failed for good, and are compensating'], failing)],
-    ['signals-unread', reported, jobCard(jobs, reported, 'unread', ['has left signals unread', 'have left signals unread'])],
+    ['signals-unread', left, jobCard(jobs, left, 'unread', ['has left signals unread', 'have left signals unread'])],
     ['messages-failing', inboxes, inboxCard(inboxes, conditions['messages-failing'])],
   ].filter(([, source]) => source);
   const isCovered = (id) => listed.some(([own, source, shown]) => own === id && !source.isOld && (shown || (source.data && !source.data.next)));
