@@ -270,10 +270,6 @@ mod steps {
     async fn start(mut order: Entity<Order>, paid: Paid) -> Outcome {
         let orders = Kind::<Order>::new("order").job("fulfil", fulfil);
         order.start_job("fulfil");
-        let is_accepted = order
-            .signal_job("fulfil", "payment", &paid)
-            .await?
-            .is_accepted();
         Ok(())
     }
 
