@@ -56,7 +56,12 @@ orders.on(Place, (order, { user, items }) => {
   order.set({ user, items, placed: Date.now(), state: 'reserving' });
   order.startJob('fulfil');
 });
-orders.on(Reserved, async (order, { line, isInStock }) => void (await order.signalJob('fulfil', `reserved:${line}`, isInStock)));
+orders.on(Reserved, async (order, { line, isInStock }) => {
+  if (!(await order.signalJob('fulfil', `reserved:${line}`, isInStock))) throw new FunkError(409, 'the order has ended');
+});
+stock.onRejected(Reserved, async (item, { isInStock }) => {
+  if (isInStock) await item.update((left = 0) => left + 1);
+});
 
 /** Stands for a call of the carrier, with an idempotency key. Returns the parcel's number. */
 const ship = (id: string, signal: AbortSignal) => setTimeout(200, `parcel-${id}`, { signal });

@@ -3,7 +3,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
 import type { Contest } from './contest.js';
 import { Due, WAIT } from './due.js';
-import { FunkError } from './error.js';
+import { FunkError, isStopped } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
 import { catchRejectionsOfJobs, Rejections, reportIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
@@ -105,20 +105,26 @@ export class Attempt {
     readonly session: Session,
     readonly setup: Setup,
   ) {
-    session.currentTry = () => this.#caller()?.transaction;
-    session.currentRejections = () => this.#caller()?.rejections ?? this.#rejections;
-    session.onEnd = session.onSuspend = () => {
-      // That commit may have ended the job.
-      this.#permits?.drop();
-      this.#notify();
-    };
+    session.attempt = this;
+    session.onEnd = () => this.noteCommit();
     this.#permits = setup.marksSteps ? undefined : new Permits();
     this.#due = new Due(session.url, () => [...this.#pending.keys()], () => this.#notify());
   }
 
   /** The try whose action is calling. */
-  #caller(): Try | undefined {
+  get caller(): Try | undefined {
     return enclosingTry(this.session);
+  }
+
+  /** Collects the rejections of the calling code. */
+  get rejections(): Rejections {
+    return this.caller?.rejections ?? this.#rejections;
+  }
+
+  /** Called after each commit or rollback, which may have ended or suspended the job. */
+  noteCommit(): void {
+    this.#permits?.drop();
+    this.#notify();
   }
 
   /** The transaction in which a step or a wait of this caller asks. It may outlast the caller's try. */
@@ -128,7 +134,7 @@ export class Attempt {
 
   /** Aborts when the calling code is to stop. */
   get signal(): AbortSignal {
-    return this.#caller()?.cancelled ?? this.session.controller.signal;
+    return this.caller?.cancelled ?? this.session.controller.signal;
   }
 
   #notify(): void {
@@ -155,10 +161,15 @@ export class Attempt {
     while (!condition());
   }
 
-  /** Ends the attempt. A job that caught this error would continue as if a step had failed, or a wait were over. */
-  abort(error: unknown): never {
+  /** Ends the attempt, once its running steps have ended. */
+  fail(error: unknown): void {
     this.#failure ??= { error };
     this.#notify();
+  }
+
+  /** Also stops the caller. A job that caught this error would continue as if a step had failed, or a wait were over. */
+  abort(error: unknown): never {
+    this.fail(error);
     throw ENDED;
   }
 
@@ -176,7 +187,7 @@ export class Attempt {
 
   /** Runs an operation of the job. If the attempt ends meanwhile, the result never settles. */
   track<R>(work: () => Promise<R>): Promise<R> {
-    const caller = this.#caller();
+    const caller = this.caller;
     if (caller?.transaction.isClosed) return reportIfIgnored(Promise.reject(tryHasEnded()));
     if (this.#failure && !caller) return never();
     if (this.#hasSucceeded) console.error(new TypeError('a job has called a step or a wait after its end, so that does not run; await all the work of the job'));
@@ -190,6 +201,12 @@ export class Attempt {
     });
     // Inside an action it does settle, because that step has to end too.
     return reportIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
+  }
+
+  /** Commits or rolls back. If that ends the attempt, the job's own code does not continue. */
+  end(how: 'commit' | 'rollback'): Promise<void> {
+    const ended = this.inTurn(() => this.session.end(how));
+    return reportIfIgnored(this.caller ? ended : ended.catch((error) => (isStopped(error) ? never() : Promise.reject(error))));
   }
 
   /** Runs what ends a transaction, but not in the middle of an `updateOnce`. */
@@ -301,7 +318,7 @@ export class Attempt {
   }
 
   #checkMayQueue(name: string): void {
-    const caller = this.#caller();
+    const caller = this.caller;
     if (!caller) return;
     const error = excuse(new TypeError(`the step "${name}" has a limit, and could deadlock inside another step; put the limit on the outer step`));
     // An action that catches the error must not store a result without this step.
@@ -335,7 +352,7 @@ export class Attempt {
   }
 
   async #runTries<R>(plan: StepPlan<R>): Promise<R> {
-    const caller = this.#caller();
+    const caller = this.caller;
     const cancel = plan.lost ?? caller?.cancelled;
     for (let isFirst = true; ; isFirst = false) {
       if (!isFirst && this.#failure && !caller) throw ENDED;
@@ -474,7 +491,7 @@ export class Attempt {
 
   async wait(resource: string, name: string, time: () => string | undefined, { body, start, contest }: RaceRequest = {}): Promise<Reply> {
     const { session } = this;
-    const caller = this.#caller();
+    const caller = this.caller;
     const cancel = caller?.cancelled;
     const path = this.#beginWait(resource, name, time);
     let reply = (this.#canReplay() && this.#replay.wait(resource, name)) || undefined;
@@ -533,8 +550,7 @@ export class Attempt {
     if (this.setup.hasReplay && !signal.aborted) await this.#replay.load(session.url);
     signal.throwIfAborted();
     signal.addEventListener('abort', () => {
-      this.#failure ??= { error: signal.reason };
-      this.#notify();
+      this.fail(signal.reason);
       if (this.#actions > 0 && !session.isSuspended) stopped.set(id, this.#until(() => this.#actions === 0, MAX_OVERLAP_WAIT_MS).then(() => void stopped.delete(id)));
     });
     const stopCatching = catchRejectionsOfJobs();
@@ -558,12 +574,12 @@ export class Attempt {
     this.#hasSucceeded = !this.#failure;
     if (!this.#failure) return;
     const { error } = this.#failure;
-    if (!session.controller.isAborted) await this.#fail(error, mayGiveUp);
+    if (!session.controller.isAborted) await this.#reportFailure(error, mayGiveUp);
     throw error;
   }
 
   /** Lets the running steps end, and tells the proxy which of their errors have ended the attempt. */
-  async #fail(error: unknown, mayGiveUp: boolean): Promise<void> {
+  async #reportFailure(error: unknown, mayGiveUp: boolean): Promise<void> {
     const { session } = this;
     const { signal } = session.controller;
     await this.inTurn(async () => {

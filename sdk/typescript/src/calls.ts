@@ -24,7 +24,7 @@ export const running = new AsyncLocalStorage<Session | undefined>();
 
 /** The options of a call. */
 export interface CallOptions {
-  /** Calls of one entity with the same key take effect once. By default it is derived from the request, message, timer or step that makes the call. */
+  /** Calls of one entity with the same key take effect once. By default it is derived from the request, message, timer, job or step that makes the call. */
   idempotencyKey?: string | undefined;
   /** The trace context, for a call from a route without a key. Any other call has that of its entity. */
   traceparent?: string | undefined;
@@ -59,7 +59,14 @@ export function retry<R>(session: Session | undefined, attempt: (url: string) =>
   return withBackoff(session, once, (error) => (live?.isClosed === true && isExpired(error)) || isRetryable(error), signal);
 }
 
-export async function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
+export function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+  const send = () => sendCall(session, kind, key, message, options);
+  const attempt = session?.isClosed ? undefined : session?.attempt;
+  // A job or a try must not end, or begin to wait, before a call that it has not awaited.
+  return attempt && !attempt.caller?.transaction.isClosed ? attempt.track(send) : send();
+}
+
+async function sendCall<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
   const target = `/call?${address(kind, key)}`;
   const body = encodeMessage(message);
   const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) };

@@ -266,7 +266,7 @@ export class Entity<T = unknown> {
     this.#session.write('DELETE', `/timers/${checkName(name)}`);
   }
 
-  /** Sets the time at which the entity is deleted. */
+  /** Sets the time at which the entity is deleted. Its jobs are then aborted, and the deletion waits for kept jobs and unread signals. */
   setExpiry(when: When): void {
     this.#session.write('PUT', `/expiry?${time(when)}`);
   }
@@ -284,18 +284,20 @@ export class Entity<T = unknown> {
   /**
    * Starts a job, or starts it anew. Store its input in the same transaction.
    *
-   * A job that starts itself anew keeps its unread signals. One that compensates for its failure finishes that first.
+   * If the job is running, `onJobFailed` first compensates for it. If it is kept, the transaction fails. Call `cancelJob` first to discard either.
+   * A job that starts itself anew is not compensated, and keeps its unread signals.
    */
   startJob(name: string, policy?: RetryPolicy): void {
-    this.#startJob(name, retries(policy));
+    this.#startJob(name, this.#definition?.onJobFailed && 'compensate=true', policy);
   }
 
-  /** Starts a job unless it is running. */
+  /** Starts a job unless it is running or kept. */
   ensureJob(name: string, policy?: RetryPolicy): void {
-    this.#startJob(name, ['replace=false', retries(policy)].filter(Boolean).join('&'));
+    this.#startJob(name, 'replace=false', policy);
   }
 
-  #startJob(name: string, parameters: string): void {
+  #startJob(name: string, ifRunning: string | undefined, policy: RetryPolicy | undefined): void {
+    const parameters = [ifRunning, retries(policy)].filter(Boolean).join('&');
     this.#requireHandler(this.#definition, 'job', checkNewName(name));
     this.#session.write('PUT', `/jobs/${name}${parameters && `?${parameters}`}`);
   }
@@ -357,7 +359,7 @@ export class Entity<T = unknown> {
     return (await this.#session.read(`/jobs/${checkName(name)}`)) !== null;
   }
 
-  /** Stops a job without compensation. `abortJob` also runs `onJobFailed`. */
+  /** Discards a job with its steps, also a kept one, without compensation. `abortJob` also runs `onJobFailed`. */
   cancelJob(name: string): void {
     this.#session.write('DELETE', `/jobs/${checkName(name)}`);
   }

@@ -25,6 +25,9 @@ export class FunkError extends Error {
 /** A failure of the proxy or the SDK. Whatever its status, it is no handler's decision to reject a message. */
 export class PlatformError extends FunkError {}
 
+/** Whether the proxy has responded to a job that its attempt cannot continue. The proxy logs the reason if it is a failure. */
+export const isStopped = (error: unknown): boolean => error instanceof PlatformError && error.status === 409;
+
 /** The error of a call's handler, as its caller gets it. It is never retried. */
 export class CalleeError extends FunkError {
   override readonly isHandled = true;

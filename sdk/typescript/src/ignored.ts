@@ -49,7 +49,7 @@ const logUnlessAwaited = (promise: Promise<unknown>, error: unknown) => void set
 export function reportIfIgnored<T>(promise: Promise<T>): Promise<T> {
   const watched = new Watched<T>((resolve, reject) => promise.then(resolve, reject));
   void Promise.prototype.then.call(watched, undefined, (error) => {
-    const rejections = running.getStore()?.currentRejections?.();
+    const rejections = running.getStore()?.attempt?.rejections;
     if (rejections) rejections.add(watched, error);
     else logUnlessAwaited(watched, error);
   });
@@ -58,7 +58,7 @@ export function reportIfIgnored<T>(promise: Promise<T>): Promise<T> {
 
 /** Node calls this in the asynchronous context of the promise. */
 function onUnhandled(error: unknown, promise: Promise<unknown>): void {
-  const rejections = running.getStore()?.currentRejections?.();
+  const rejections = running.getStore()?.attempt?.rejections;
   if (rejections) return rejections.add(promise, error);
   if (process.listenerCount('unhandledRejection') > 1) return;
   // The promise is not a job's, so Node must treat it as if this listener did not exist.

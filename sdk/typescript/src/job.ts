@@ -6,7 +6,6 @@ import { Contest } from './contest.js';
 import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
 import { excuse, JobFailed } from './failures.js';
-import { reportIfIgnored } from './ignored.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import type { Limit } from './limits.js';
@@ -21,7 +20,7 @@ const POLL_POLICY = { maxBackoff: 30 };
 
 /** The options of a job's handler. */
 export interface JobOptions {
-  /** The version of its code: 1 by default. Raise it when a step's result changes its type, or when only new jobs are to take a new path. */
+  /** The version of its code: 1 by default. Raise it when you rename or insert a step, change the type of a result, or give only new jobs a new path. */
   version?: number;
   /**
    * With `false`, a plain step that directly follows another costs one request and one commit, and not two of each.
@@ -87,8 +86,11 @@ function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOpt
 /**
  * The entity of a running job. Each step, wait and sleep has a name of its own, by which later attempts find its outcome.
  *
- * All of them commit the changes so far, and unlock the key. They reject only with an error of your own function. If the attempt ends in
- * any other way, as when it has to wait or the store fails, they never settle: no `catch` and no `finally` runs, and `signal` aborts.
+ * All of them commit the changes so far, and unlock the key. Those changes take effect once, however often the job is replayed.
+ * An error that nothing has awaited by the job's end fails the attempt.
+ *
+ * Steps and waits reject only with the stored copy of an error of your own function. If the attempt ends in any other way, as when it has to wait
+ * or the store fails, they never settle: no `catch` and no `finally` runs, and `signal` aborts.
  */
 export class Job<T = unknown> extends Entity<T> {
   /** The name of this job, with its suffix. */
@@ -258,14 +260,14 @@ export class Job<T = unknown> extends Entity<T> {
     return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }
 
-  /** Makes the changes so far durable, and unlocks the key. It waits for a running `updateOnce`. */
+  /** Makes the changes so far durable, and unlocks the key. It waits for a running `updateOnce`. Outside a step, a replay skips it. */
   override commit(): Promise<void> {
-    return reportIfIgnored(this.#attempt.inTurn(() => this.#session.end('commit')));
+    return this.#attempt.end('commit');
   }
 
   /** Discards the changes since the last commit, and unlocks the key. It waits for a running `updateOnce`. */
   override rollback(): Promise<void> {
-    return reportIfIgnored(this.#attempt.inTurn(() => this.#session.end('rollback')));
+    return this.#attempt.end('rollback');
   }
 
   #read(step: string, rest: string): Promise<Stored | null> {

@@ -204,7 +204,8 @@ export class Kind<T = unknown> {
   /**
    * Continues each job that has failed for good, with its steps, and is retried without end.
    *
-   * Without it, a job that has run out of attempts is kept for `resumeJob`. One that has given up or was aborted just ends.
+   * A job that has run out of attempts is kept for `resumeJob`, unless the handler runs a step or changes something. One that has given up
+   * or was aborted is kept only by `keepSteps`.
    */
   onJobFailed(handler: (job: Job<T>, reason: string) => unknown): this {
     if (this.definition.onJobFailed) throw new TypeError(`the kind ${this.name} has two handlers for failed jobs; use one, which can read job.jobName`);

@@ -7,6 +7,7 @@ import { handlePage, readersOf } from './changes.js';
 import { json } from './codecs.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
+import { isStopped } from './error.js';
 import { describe, isExcused } from './failures.js';
 import { header, identityOf, kindOf, open, peerOf, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
@@ -49,11 +50,10 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
   });
 }
 
-function handleJob(definition: Definition<unknown>, session: Session, job: Job): unknown {
+function handleJob(definition: Definition<unknown>, job: Job): unknown {
   const handler = definition.handler('job', job.jobName);
   if (job.jobFailure === undefined) return handler(job as never, suffix(job.jobName) as never);
-  if (definition.onJobFailed) return definition.onJobFailed(job as never, job.jobFailure as never);
-  session.write('PUT', '/keep?exhausted=true');
+  return definition.onJobFailed?.(job as never, job.jobFailure as never);
 }
 
 /** The proxy sends its message again while more signals are left. */
@@ -83,7 +83,7 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
   const ignoreShutdown = job && cancelAtShutdown(session.controller);
   try {
     const reply = await runHandler(session, async () => {
-      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, session, job), job.jobFailure === undefined));
+      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';
@@ -104,7 +104,7 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
     const isRejected = caller === 'message' && isRejection(error);
     const failed = job && (isExcused(error) || !definition.findHandler('job', job.jobName)) ? EXCUSED : 500;
     const status = (caller === 'call' || isRejected ? statusOf(error) : undefined) ?? failed;
-    if (status >= 500) console.error(error);
+    if (status >= 500 && !(job && isStopped(error))) console.error(error);
     // The copy of a step's error may throw for the properties that `contentOf` reads.
     const { text, isJson } = job ? { text: describe(error), isJson: false } : await (caller === 'call' ? contentForCaller : contentOf)(error);
     const headers = { ...(isRejected && { 'funk-rejected': 'true' }), ...(isJson && caller === 'call' && { 'content-type': 'application/json' }) };

@@ -1,9 +1,9 @@
+import type { Attempt } from './attempt.js';
 import { running } from './calls.js';
 import { Controller } from './cancellation.js';
 import type { Codec } from './codecs.js';
 import { Copies } from './copies.js';
-import { PlatformError } from './error.js';
-import type { Rejections } from './ignored.js';
+import { isStopped, PlatformError } from './error.js';
 import { bodyOf, changesHeader, isSame, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 import { Transaction } from './transaction.js';
 import { tryHasEnded } from './tries.js';
@@ -25,10 +25,8 @@ export class Session {
   readonly controller = new Controller();
   /** The transaction of all code that is not the action of a step. */
   readonly own = new Transaction();
-  /** In a job: the transaction of the try whose action is calling, if any. */
-  currentTry: (() => Transaction | undefined) | undefined;
-  /** In a job: where the calling code's rejections are collected. */
-  currentRejections: (() => Rejections) | undefined;
+  /** Set in the handler of a job. */
+  attempt: Attempt | undefined;
   readonly copies = new Copies();
   /** Whether an error of its request has reached the framework. */
   hasFailed = (): boolean => false;
@@ -42,7 +40,6 @@ export class Session {
   onLateWrite = (): void => {};
   /** Whether its job has begun to wait. Nothing may follow that but the response, so later calls never settle, and writes are dropped. */
   isSuspended = false;
-  onSuspend = (): void => {};
   /** The operations that set the terms of a value in its kind's indexes. */
   deriveTerms: (value: Stored, previous?: Stored | null) => string[] = () => [];
   /** The kind and the key of its entity. */
@@ -68,6 +65,8 @@ export class Session {
   /** Whether the proxy has been told that more changes are due. */
   #isPending = false;
   #isClosed = false;
+  /** The value as a job has last read it, once its own code has read it. The owner rejects a write if that is outdated (rule W25). */
+  #seen: Stored | null | undefined;
 
   constructor(
     public url: string,
@@ -83,7 +82,7 @@ export class Session {
   }
 
   get #caller(): Transaction {
-    return this.currentTry?.() ?? this.own;
+    return this.attempt?.caller?.transaction ?? this.own;
   }
 
   get isClosed(): boolean {
@@ -159,7 +158,9 @@ export class Session {
     const get = operation('GET', path);
     // A snapshot takes no writes along, because they would wait for the lock.
     const reply = await (path.startsWith('/snapshot') ? this.#call(this.#caller, [get]) : this.#flush(get));
-    return reply.status === 200 ? bodyOf(reply) : null;
+    const stored = reply.status === 200 ? bodyOf(reply) : null;
+    if (this.attempt && ['', '/snapshot'].includes(path) && (this.#caller === this.own || this.#seen !== undefined)) this.#seen = stored;
+    return stored;
   }
 
   /** A write that has a reply, and so is sent at once. */
@@ -243,7 +244,9 @@ export class Session {
       replacements.applied = number;
       this.setValue(encode(stored));
     };
-    return cache.value === undefined ? this.update(apply) : void apply(cache.value);
+    // The owner would take another read as proof that the job has seen the present value.
+    const known = cache.value === undefined ? this.#seen : cache.value;
+    return known === undefined ? this.update(apply) : void apply(known);
   }
 
   setValue(value: Stored): void {
@@ -468,10 +471,11 @@ export class Session {
         // The response of an attempt that has failed meanwhile discards the wait.
         if (reply.status !== 202 || this.#isClosed) return reply;
         this.isSuspended = true;
-        this.onSuspend();
+        this.attempt?.noteCommit();
         return await never();
       } catch (error) {
         transaction.failure = { error };
+        if (transaction === this.own && isStopped(error)) this.attempt?.fail(error);
         throw error;
       } finally {
         if (this.#lastCall === call) this.#lastCall = undefined;

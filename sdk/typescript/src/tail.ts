@@ -101,7 +101,7 @@ class Authorisation {
     private readonly recheck: TailOptions['recheck'],
   ) {
     // A job reads for no client.
-    if (recheck || !session?.currentTry) this.#renew();
+    if (recheck || !session?.attempt) this.#renew();
   }
 
   #renew(): void {

@@ -2,11 +2,12 @@
 import express from 'express';
 import { attach, JobFailed } from 'funk-cluster';
 import { queues } from './limited.mjs';
+import { reverting, seats, sellers } from './once.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
 import { parcels } from './unobserved.mjs';
 
-const kinds = [trials, guarded, lenient, parcels, queues, sales, chats];
+const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, queues, sales, chats];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
 app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));

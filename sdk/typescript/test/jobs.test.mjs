@@ -20,8 +20,7 @@ const { client } = cluster;
 let lastKey = 0;
 
 /** An entity with a new key. */
-function create(kind) {
-  const key = String(++lastKey);
+function create(kind, key = String(++lastKey)) {
   const entity = {
     key,
     /** Each call is the name of a method and its parameters. */
@@ -111,6 +110,43 @@ test("an action's own AbortError fails its step", async () => {
   assert.deepEqual(await create('parcel').run('aborted'), ['AbortError', 'TimeoutError']);
 });
 
+test('a change, a message, a commit and a call outside steps take effect once', async () => {
+  const seller = create('seller');
+  assert.deepEqual([await seller.run('pay'), await seller.notes()], [[1, 1], ['appended', 'committed']]);
+  assert.deepEqual(await create('seller', `${seller.key}-callee`).notes(), ['called']);
+  assert.deepEqual(await create('seller', `${seller.key}-other`).notes(2), ['sent', 'last']);
+});
+
+test('a call that nothing awaits fails its job', async () => {
+  assert.match((await create('seller').run('forget-call')).failed, /the handler threw/);
+});
+
+for (const [kind, how] of [['seller', 'end'], ['seller', 'commit'], ['seller', 'step'], ['reverting', 'end'], ['reverting', 'snapshot']]) {
+  test(`a job does not overwrite a change that it has not seen: ${kind} ${how}`, async () => {
+    const order = create(kind);
+    await order.transact(['set', { address: 'old' }]);
+    assert.deepEqual([await order.run(`pack:${how}`), await order.transact(['get'])], [null, [{ address: 'new', status: 'packed' }]]);
+  });
+}
+
+test('a second start compensates for the first, unless that is cancelled', async () => {
+  const seat = create('seat');
+  await seat.start('book');
+  await seat.notes(1);
+  await seat.start('book');
+  await seat.notes(3);
+  await seat.transact(['cancelJob', 'book'], ['startJob', 'book']);
+  assert.deepEqual(await seat.notes(4), ['reserved', 'released: a new start has replaced the job', 'reserved', 'reserved']);
+});
+
+test("a kept job outlasts another job's failure handler, ensureJob and startJob", async () => {
+  const seat = create('seat');
+  assert.match((await seat.run('broken')).failed, /^(?!.*POST).*no carrier/);
+  await seat.transact(['ensureJob', 'broken']);
+  await assert.rejects(seat.start('broken'), /is kept/);
+  assert.deepEqual(await seat.transact(['resumeJob', 'broken']), [true]);
+});
+
 test('a job gives up even if the stored copy has lost that cause', async () => {
   assert.deepEqual(await create('trial').run('large-cause'), { failed: 'no card' });
 });
@@ -158,8 +194,7 @@ test('a plain step of a job without marks begins without a request, and is a try
   const long = 'n'.repeat(10);
   assert.deepEqual(runs.map((run) => run.slice(0, 3)), [['first', 1, true], ['plain', 1, false], ['limited', 1, true], ['late', 1, true], ['changed', 1, true], [long, 1, false], [long, 2, true]]);
   assert.deepEqual([runs[1][3], runs[5][3], typeof neverId], [plainId, runs[6][3], 'string']);
-  // The job's own code runs in both attempts.
-  assert.deepEqual(await entity.notes(), ['first 1', 'plain 1', 'limited 1', 'late 1', 'own', 'changed 1', 'own', `${long} 2`]);
+  assert.deepEqual(await entity.notes(), ['first 1', 'plain 1', 'limited 1', 'late 1', 'own', 'changed 1', `${long} 2`]);
 });
 
 test('a job without marks repeats no stored step after the retries of another', async () => {
@@ -260,6 +295,16 @@ const acrossRestart = {
     yield;
     await chat.signal('answer', 'model', 'hello');
     assert.deepEqual([await answer, await chat.notes()], ['hello', ['asked']]);
+  },
+  async *'a job whose step was renamed stops, and does not repeat it'() {
+    const seller = create('seller');
+    await seller.start('renamed');
+    await seller.notes(1);
+    yield;
+    await seller.signal('renamed', 'go', true);
+    await until(() => cluster.logs().includes('has not reached its stored step'));
+    assert.deepEqual(await seller.notes(), ['charged']);
+    await seller.transact(['cancelJob', 'renamed'], ['takeUnreadSignals', 'renamed']);
   },
   async *'a job knows the version under which it began, and its older results are migrated'() {
     const [older, newer] = [create('chat'), create('chat')];
