@@ -17,6 +17,8 @@ funk::declare_mutants! {
     FailedTryCommits = "failed-try-commits",
     /// A try commits changes although what it has read is outdated (rule W13).
     OutdatedTryCommits = "outdated-try-commits",
+    /// A job writes back what it has read, although that has changed since (rule W25).
+    JobOverwritesChange = "job-overwrites-change",
     /// Timers, messages and jobs may take all workers of the program (rule Q6).
     BackgroundTakesAllWorkers = "background-takes-all-workers",
     /// A probe that waits behind requests fails (rule Q7).

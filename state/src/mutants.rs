@@ -475,6 +475,24 @@ funk::declare_mutants! {
     RepairIgnoresRevision = "repair-ignores-revision",
     /// A job that has finished further steps keeps its revision (rule W22).
     RevisionOmitsSteps = "revision-omits-steps",
+    /// The first attempt gets the original error of a step, and later ones the stored copy (rule W6).
+    FirstErrorDiffers = "first-error-differs",
+    /// A replay commits the changes that precede a stored step or wait (rule W23).
+    ReplayedChangeRepeats = "replayed-change-repeats",
+    /// A replay repeats an explicit commit (rule W23).
+    ReplayedCommitRepeats = "replayed-commit-repeats",
+    /// An explicit commit after the job's last step or wait is repeated (rule W23).
+    LastCommitRepeats = "last-commit-repeats",
+    /// The commits of a job that continues from saved progress are taken for repeats (rule W23).
+    SavedProgressDiscarded = "saved-progress-discarded",
+    /// An attempt that leaves the job's path continues without the commits that it has discarded (rule W23).
+    DiscardedCommitLost = "discarded-commit-lost",
+    /// The calls outside steps get other keys after each wait (rule W24).
+    ReplayedCallRepeats = "replayed-call-repeats",
+    /// A job begins a new step or wait although it has not reached its last stored step (rule W26).
+    RenamedStepRunsAgain = "renamed-step-runs-again",
+    /// A new version lets a new wait take the events of later rounds (rule W26).
+    NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
 }

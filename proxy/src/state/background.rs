@@ -223,6 +223,10 @@ impl Program {
             return Ok(Some(Unhandled::Rejected(status.as_u16(), reason)));
         }
         if !status.is_success() {
+            // An SDK sends the job's own error, which needs no word about the protocol.
+            if is_job && path == HANDLERS && !reason.is_empty() {
+                return Err(reason);
+            }
             let colon = if reason.is_empty() { "" } else { ": " };
             return Err(format!("POST {path} failed with {status}{colon}{reason}"));
         }

@@ -20,6 +20,8 @@ pub(super) struct Causes {
     own: Option<Arc<Cause>>,
     /// Those of the steps that have begun, by their ids.
     steps: BTreeMap<String, Arc<Cause>>,
+    /// Whether the program has begun a step without reporting its errors. The owner then cannot tell when an action runs.
+    pub(super) has_plain_steps: bool,
 }
 
 impl Causes {
@@ -40,6 +42,9 @@ impl Causes {
     ) -> Result<Option<Arc<Cause>>, Fault> {
         if let Some(cause) = step.and_then(|id| self.steps.get(id)) {
             return Ok(Some(cause.clone()));
+        }
+        if admission.job.is_some() {
+            return Ok(admission.cause().await?.filter(|_| !self.has_plain_steps));
         }
         if self.own.is_none() {
             self.own = admission.cause().await?;

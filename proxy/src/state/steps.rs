@@ -77,6 +77,14 @@ impl JobOrder {
     }
 }
 
+pub(super) fn caller(reports_errors: bool, is_in_try: bool) -> Caller {
+    match (reports_errors, is_in_try) {
+        (false, _) => Caller::Plain,
+        (true, false) => Caller::Job,
+        (true, true) => Caller::Urgent,
+    }
+}
+
 impl Step {
     /// `is_in_try` says whether it comes from the running try of a step.
     pub(super) async fn apply(
@@ -99,11 +107,7 @@ impl Step {
                 has_tries,
                 limit,
             } => {
-                let caller = match (reports_errors, is_in_try) {
-                    (false, _) => Caller::Plain,
-                    (true, false) => Caller::Job,
-                    (true, true) => Caller::Urgent,
-                };
+                let caller = caller(reports_errors, is_in_try);
                 return Ok(
                     match blob
                         .begin_step(job, &name, caller, limit.as_deref())
@@ -143,11 +147,8 @@ impl Step {
                 awaited,
                 until,
                 is_polled,
-                skipped,
+                ..
             } => {
-                if let Some(count) = skipped {
-                    job.skip_events(&name, count);
-                }
                 let is_race = matches!(awaited, Awaited::Race(_));
                 return Ok(match blob.poll_wait(job, &name, awaited, until).await? {
                     Waited::Received(source, value) if is_race => Reply::Json(

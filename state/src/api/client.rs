@@ -32,6 +32,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_m
 tokio::task_local! {
     /// The running step, or the running request without a key.
     pub(crate) static CAUSE: Arc<Cause>;
+    /// The running job, for its calls outside steps.
+    pub(crate) static JOB_CAUSE: Arc<Cause>;
 }
 
 /// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
@@ -111,7 +113,9 @@ impl EntityClient {
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
             handler: Execution::current(),
-            cause: CAUSE.try_with(Arc::clone).ok(),
+            cause: (CAUSE.try_with(Arc::clone))
+                .or_else(|_| JOB_CAUSE.try_with(Arc::clone))
+                .ok(),
         };
         Ask(envelope, PhantomData)
     }
@@ -278,6 +282,12 @@ impl<M> fmt::Debug for Ask<M> {
 impl<M> Ask<M> {
     pub(super) fn made_by(mut self, handler: &Arc<Execution>) -> Self {
         self.0.handler = Some(handler.clone());
+        self
+    }
+
+    /// Gives it a cause, unless its task has one.
+    pub(super) fn or_caused_by(mut self, cause: Option<Arc<Cause>>) -> Self {
+        self.0.cause = self.0.cause.or(cause);
         self
     }
 

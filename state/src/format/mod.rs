@@ -9,6 +9,7 @@ pub(crate) mod json;
 pub(crate) mod key_type;
 pub(crate) mod keys;
 pub(crate) mod periods;
+pub(crate) mod position;
 pub(crate) mod record;
 pub(crate) mod rejected;
 pub(crate) mod repeat;

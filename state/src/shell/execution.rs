@@ -466,6 +466,12 @@ impl Execution {
         state.encode = encode;
     }
 
+    /// Takes the changes of the `Entity` that the handler has dropped. They are committed only if they are [given back](Self::give_back).
+    pub(crate) fn take_draft(&self) -> Result<Option<Draft>, Error> {
+        let encode = lock(&self.state).encode.take();
+        encode.map(|encode| encode()).transpose()
+    }
+
     /// Rule E3: what a handler that has returned `reply` leaves behind. After an error, that is nothing.
     fn effects(
         &self,

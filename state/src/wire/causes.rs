@@ -36,6 +36,8 @@ pub struct Cause {
     caller: Option<u64>,
     /// Whether all nodes can read a [`Provenance`].
     is_upgraded: bool,
+    /// Whether its calls have ordinals (rule E43).
+    has_ordinals: bool,
     calls: Mutex<Calls>,
 }
 
@@ -99,6 +101,7 @@ impl Cause {
             work,
             caller: None,
             is_upgraded,
+            has_ordinals: true,
             calls: Mutex::default(),
         }
     }
@@ -143,7 +146,7 @@ impl Cause {
         Self::new(&origin, Some(work), is_upgraded).into()
     }
 
-    /// `None` for a job, which is meant to run again outside its steps.
+    /// `None` for a job, whose attempt has the cause.
     pub(crate) fn of_duty(duty: &Duty, is_upgraded: bool) -> Option<Arc<Self>> {
         let Duty::Message(inbox, position, ..) = duty else {
             return None;
@@ -160,13 +163,29 @@ impl Cause {
         Self::new(&("step", id), work, is_upgraded).into()
     }
 
+    /// The code outside the steps of the job that `work` names (rule W24).
+    pub(crate) fn of_job(work: Work, resumed: Option<u32>, is_upgraded: bool) -> Self {
+        Self::new(&("job", &work, resumed), Some(work.clone()), is_upgraded)
+    }
+
+    /// For a run that may continue from saved progress, and so rightly makes other calls than the last one.
+    pub(crate) fn without_ordinals(mut self) -> Self {
+        self.has_ordinals = false;
+        self
+    }
+
+    /// Whether a key has been derived from it.
+    pub(crate) fn has_calls(&self) -> bool {
+        !lock(&self.calls).numbers.is_empty()
+    }
+
     /// What a call with an idempotency key of its own says about this cause.
     pub fn provenance(&self) -> Option<Provenance> {
         self.provenance_with(None)
     }
 
     fn provenance_with(&self, ordinal: Option<Bytes>) -> Option<Provenance> {
-        let ordinal = ordinal.filter(|_| !mutated(Mutant::DifferingCallRuns));
+        let ordinal = ordinal.filter(|_| self.has_ordinals && !mutated(Mutant::DifferingCallRuns));
         let work = self.work.clone();
         let work = work.filter(|_| !mutated(Mutant::ReceiptExpiresBeforeCause));
         // Callers may share a key that the program has chosen.

@@ -162,7 +162,11 @@ async fn fulfil(job: Job<Booking>) -> Result<(), BoxError> {
         Ok(())
     };
     match bugs.contains(&Bug::UpdateInPlaceOfUpdateOnce) {
-        true => job.update(async |mut booking| reward(&mut booking)).await,
+        true => {
+            // After a read, funk takes an update for new progress, and does not discard its repeat.
+            job.snapshot().await?;
+            job.update(async |mut booking| reward(&mut booking)).await
+        }
         false => job.update_once("reward", reward).await,
     }
 }

@@ -29,6 +29,9 @@ impl Session {
                 Box::pin(self.unsaved.settle_for(&operation, entity, blob)).await?;
             }
         }
+        if self.admission.job.is_some() {
+            Box::pin(self.check_overwrite(&operation)).await?;
+        }
         match operation {
             Operation::Get => {
                 let blob = self.lock().await?;
@@ -191,6 +194,9 @@ impl Session {
             Step::Begin { name, .. } => Some(name.clone()),
             _ => None,
         };
+        if let Step::Begin { reports_errors, .. } = &step {
+            self.causes.has_plain_steps |= !reports_errors;
+        }
         let finished = match &step {
             Step::Finish { name, .. } => Some(name.clone()),
             _ => None,
@@ -203,7 +209,7 @@ impl Session {
         if let Reply::Status(StatusCode::CREATED, text) = &reply {
             // The number of the try follows the id, if the program has asked for tries.
             let id = text.split_once(' ').map(|(id, _)| id);
-            id.into_iter().for_each(|id| self.journals.begin_try(id));
+            id.into_iter().for_each(|id| self.begin_try(id));
             self.causes
                 .restart_step(&self.admission, id.unwrap_or(text), begun.as_deref());
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use http::StatusCode;
 
+use super::replays::Summary;
 use super::{Session, Transaction};
 use crate::mutants::{Mutant, mutated};
 use crate::state::collections::hash;
@@ -26,6 +27,7 @@ struct Journal {
     entries: Vec<(Operation, u64)>,
     bytes: usize,
     has_changes: bool,
+    summary: Summary,
     /// Whether it can no longer be repeated with the replies that the program has seen.
     is_outdated: bool,
 }
@@ -37,6 +39,7 @@ impl Journal {
 
     fn record(&mut self, operation: Operation, reply: &Reply) {
         self.has_changes |= operation.is_change();
+        self.summary.add(&operation);
         self.bytes += operation.bytes() + ENTRY_BYTES;
         match self.is_too_long() {
             true => self.entries = Vec::new(),
@@ -80,7 +83,7 @@ impl Journals {
     }
 
     /// A new try begins with an empty journal.
-    pub(super) fn begin_try(&mut self, id: &str) {
+    fn begin_try(&mut self, id: &str) {
         self.steps.insert(id.to_owned());
         let branch = Some(id.to_owned());
         self.all.remove(&branch);
@@ -109,6 +112,19 @@ impl Journals {
         !self.all.contains_key(&self.current)
     }
 
+    /// What the current branch has changed since its last commit.
+    pub(super) fn summary(&self) -> Summary {
+        let journal = self.all.get(&self.current);
+        journal.map(|journal| journal.summary).unwrap_or_default()
+    }
+
+    /// Removes the current branch's journal, and returns its operations on the job itself.
+    pub(super) fn take_steps(&mut self) -> Vec<Operation> {
+        let journal = self.all.remove(&self.current).unwrap_or_default();
+        let operations = journal.entries.into_iter().map(|(operation, _)| operation);
+        Vec::from_iter(operations.filter(|it| matches!(it, Operation::Step(_))))
+    }
+
     fn can_commit(&self) -> bool {
         let journal = self.all.get(&self.current);
         journal.is_none_or(|journal| !(journal.has_changes && journal.is_outdated))
@@ -117,20 +133,39 @@ impl Journals {
 }
 
 impl Session {
+    /// A try of the step with this id begins.
+    pub(super) fn begin_try(&mut self, id: &str) {
+        self.journals.begin_try(id);
+        self.reads.forget_try(id);
+    }
+
     /// An id that the proxy has not given out is that of a step which the program has begun with a permit.
     pub(super) fn note_permitted(&mut self, id: &str) {
         if self.journals.permits > 0 && !self.causes.has_step(id) {
             self.journals.permits -= 1;
-            self.journals.begin_try(id);
+            self.begin_try(id);
             self.causes.restart_step(&self.admission, id, None);
         }
     }
 
     /// Applies an operation in the transaction of its branch.
     pub(super) async fn apply_in_branch(&mut self, operation: Operation) -> Result<Reply, Fault> {
-        if self.admission.job.is_none() || !operation.uses_transaction() {
+        if self.admission.job.is_none() {
             return self.apply(operation).await;
         }
+        let read = self.begin_read(&operation);
+        let reply = match operation.uses_transaction() {
+            true => self.apply_in_journal(operation).await?,
+            false => self.apply(operation).await?,
+        };
+        if let (Some(target), Reply::Value(value)) = (read, &reply) {
+            self.reads
+                .add(&self.journals.current, target, value.as_deref());
+        }
+        Ok(reply)
+    }
+
+    async fn apply_in_journal(&mut self, operation: Operation) -> Result<Reply, Fault> {
         let is_try = self.journals.current.is_some();
         if is_try
             && matches!(operation, Operation::Step(Step::Fail(..)))
@@ -149,6 +184,9 @@ impl Session {
             let status = StatusCode::NON_AUTHORITATIVE_INFORMATION;
             return Ok(Reply::Status(status, Fault::outdated().text));
         }
+        if commits {
+            Box::pin(self.discard_if_replayed(&operation)).await?;
+        }
         let copy = operation.is_repeatable().then(|| operation.clone());
         let reply = self.apply(operation).await?;
         if let Some(operation) = copy {
@@ -164,9 +202,12 @@ impl Session {
     pub(in crate::state) async fn hold_own_branch(&mut self) -> Result<(), Fault> {
         self.journals.current = None;
         self.hold_branch().await?;
-        match self.journals.can_commit() {
-            true => Ok(()),
-            false => Err(Fault::outdated()),
+        if !self.journals.can_commit() {
+            return Err(Fault::outdated());
+        }
+        match &self.admission.job {
+            Some(job) => Ok(job.reach_end(self.journals.summary().effects)?),
+            None => Ok(()),
         }
     }
 

@@ -2,6 +2,8 @@
 
 mod applying;
 mod journals;
+mod overwrites;
+mod replays;
 mod running;
 mod serving;
 
@@ -27,6 +29,7 @@ use super::unsaved::Unsaved;
 use super::urls::Url;
 use crate::mutants::{Mutant, mutated};
 use journals::Journals;
+use overwrites::Reads;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -67,6 +70,7 @@ pub(super) struct Session {
     saving: Option<Use>,
     causes: Causes,
     journals: Journals,
+    reads: Reads,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
@@ -115,6 +119,7 @@ impl Session {
             saving: None,
             causes: Causes::default(),
             journals: Journals::default(),
+            reads: Reads::default(),
             upload: None,
             pending: None,
             trace: Trace::default(),

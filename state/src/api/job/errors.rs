@@ -14,7 +14,7 @@ use crate::types::error::Error;
 use crate::types::limits::MAX_STEP_ERROR_BYTES;
 use crate::types::retry::{GiveUp, shortened};
 
-/// The error of a step in a later attempt, unless its type was [registered](crate::Kind::step_error). It has the original's text.
+/// The error of a step as its job gets it, unless its type was [registered](crate::Kind::step_error). It has the original's text.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 #[non_exhaustive]

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use funk::internal::lock;
 use funk::transport::BoxFuture;
 
-use super::errors::{ErrorTypes, StepError, causes, reason_to_give_up};
+use super::errors::{ErrorTypes, causes, reason_to_give_up};
 use super::{Job, Run};
+use crate::api::client::JOB_CAUSE;
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::record::Failed;
 use crate::shell::registry::RunJob;
@@ -74,7 +75,6 @@ impl<T: EntityState> Jobs<T> {
                 branches: Default::default(),
                 error_types: error_types.clone(),
                 version,
-                is_strict: self.is_strict,
                 marks_steps,
                 permit: Default::default(),
                 replay: Default::default(),
@@ -100,7 +100,8 @@ impl Run {
     async fn supervise(self: Arc<Self>, mut handler: Running) -> Result<(), String> {
         let running = async {
             Box::pin(self.load_replay()).await;
-            (&mut handler).await
+            let cause = self.attempt.cause.clone();
+            JOB_CAUSE.scope(cause, &mut handler).await
         };
         let result = tokio::select! {
             biased;
@@ -126,22 +127,13 @@ impl Run {
             text.as_ref()
                 .map_or(is_timeout, |text| texts.contains(text))
         }) {
-            let step = &raised[at].0;
-            self.attempt.note_unhandled(step);
+            self.attempt.note_unhandled(&raised[at].0);
             // The branches that this error has cut off run again with it.
             for (cut_off, _) in raised[at + 1..]
                 .iter()
                 .take_while(|(_, text)| text.is_none())
             {
                 self.attempt.note_unhandled(cut_off);
-            }
-            if error.is::<StepError>() && !self.is_strict {
-                let job = &self.attempt.name;
-                tracing::warn!(
-                    job,
-                    step,
-                    "a stored error has ended an attempt; if the job handles it by its type, register that with `Kind::step_error`"
-                );
             }
         }
         // Such as a row of a map that another version of the program has written.

@@ -13,6 +13,7 @@ pub(crate) mod waits;
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::panic::Location;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -20,13 +21,16 @@ use funk::internal::lock;
 use funk::typed::Message;
 use funk_history::trace::{Handler, Source, Trace};
 use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::api::client::{Ask, EntityClient};
+use crate::api::client::{Ask, CAUSE, EntityClient};
 use crate::api::collections::from_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
+use crate::engine::jobs::position::Verdict;
 use crate::format::json::{self, Decode, Migrate, Versions};
+use crate::format::position::Effects;
 use crate::format::record::{RecordKey, State};
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Reply, Request};
@@ -43,6 +47,11 @@ pub(super) const VERSION: u32 = 1;
 
 fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
     from_json::<R, _>(stored, Versions::only(VERSION), json::decode_plain)
+}
+
+/// Whether the running code belongs to the action of a step.
+fn is_in_step() -> bool {
+    CAUSE.try_with(|_| ()).is_ok()
 }
 
 /// One attempt of a job that [`Entity::start_job`] has started. It holds no lock, and may run for any time.
@@ -88,8 +97,6 @@ struct Run {
     error_types: Arc<ErrorTypes>,
     /// The version of the job's code.
     version: u32,
-    /// Whether the first attempt gets the stored copy of an error too.
-    is_strict: bool,
     marks_steps: bool,
     permit: Mutex<Option<permit::Permit>>,
     /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
@@ -184,14 +191,18 @@ impl<T: EntityState> Job<T> {
         let snapshot = Snapshot::of(&self.run.shell, &self.run.request).await;
         let mut snapshot = snapshot.map_err(|error| self.run.attempt.excuse(error))?;
         snapshot.observer = Some(self.run.attempt.clone());
+        if !is_in_step() {
+            self.run.attempt.note_read();
+        }
         Ok(snapshot)
     }
 
     /// Sends a message to any entity, also its own. No lock is held meanwhile.
     ///
-    /// In a [step](Self::step) it takes effect once, as [`Entity::ask`] does. Anywhere else, it takes effect again in each attempt.
+    /// It takes effect once, as [`Entity::ask`] does, also outside a [step](Self::step). So each attempt must send the same message.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
-        EntityClient::of_shell(&self.run.shell).ask(key, message)
+        let ask = EntityClient::of_shell(&self.run.shell).ask(key, message);
+        ask.or_caused_by(self.run.attempt.cause_of_own_call())
     }
 
     /// Like [`ask`](Self::ask), with a borrowed key.
@@ -201,27 +212,56 @@ impl<T: EntityState> Job<T> {
 
     /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
     ///
+    /// Outside a step it takes effect once: a later attempt runs `change` on the present entity, and discards its changes.
+    /// The exception is an attempt that has read the entity, and has passed the job's last step or wait. It may continue from saved progress, so it commits.
+    ///
     /// To end the job in the same commit as its result, call [`Entity::cancel_job`] in the last one.
     ///
     /// # Errors
     ///
     /// That of `change`, whose changes are then discarded, or an [`Error`]: [`Cancelled`](crate::ErrorKind::Cancelled) if this attempt
     /// has ended. A step, a wait or another update inside `change` fails with [`Invalid`](crate::ErrorKind::Invalid).
-    pub async fn update<R, F>(&self, change: impl FnOnce(Entity<T>) -> F) -> Result<R, BoxError>
+    #[track_caller]
+    pub fn update<R, F>(
+        &self,
+        change: impl FnOnce(Entity<T>) -> F,
+    ) -> impl Future<Output = Result<R, BoxError>>
     where
         F: Future<Output = Result<R, BoxError>>,
     {
-        self.run.check_unlocked()?;
-        let _open = self.run.branches.open();
-        let attempt = &*self.run.attempt;
+        self.update_at(Location::caller(), change)
+    }
+
+    async fn update_at<R, F>(
+        &self,
+        location: &Location<'_>,
+        change: impl FnOnce(Entity<T>) -> F,
+    ) -> Result<R, BoxError>
+    where
+        F: Future<Output = Result<R, BoxError>>,
+    {
+        let (run, attempt) = (&*self.run, &*self.run.attempt);
+        run.check_unlocked()?;
+        let _open = run.branches.open();
+        let is_own = !is_in_step();
         let updated = self.transact(None, |mut entity: Entity<T>| async move {
             entity.steps().note_going_on(attempt).await?;
             if attempt.read(|state| state.has_unstored()) {
                 entity.steps().store_notes(attempt, None).await?;
             }
-            change(entity).await
+            let result = change(entity).await?;
+            if is_own {
+                run.discard_if_replayed(location)?;
+            }
+            Ok(result)
         });
-        updated.await.map_err(|error| attempt.excuse(error))?.0
+        let updated = updated.await;
+        run.or_abort(attempt.check_running()).await;
+        // A job that gets a value from its entity may continue from saved progress.
+        if is_own && size_of::<R>() > 0 {
+            attempt.note_read();
+        }
+        updated.map_err(|error| attempt.excuse(error))?.0
     }
 
     async fn transact<R, F>(
@@ -273,6 +313,24 @@ impl Run {
             let name = step.map_or_else(|| job.clone(), |step| format!("{job}/{step}"));
             Handler::new(source, &self.kind, name).on(&self.request.key, self.attempt.number)
         })
+    }
+
+    /// Rule W23: discards the changes of the running update if an earlier attempt has committed them.
+    fn discard_if_replayed(&self, location: &Location<'_>) -> Result<(), Error> {
+        let execution = Execution::required()?;
+        let Some(mut draft) = execution.take_draft()? else {
+            return Ok(());
+        };
+        let effects = Effects {
+            changes: 1,
+            messages: draft.changes.edits.sends.len() as u32,
+        };
+        let fingerprint = xxh3_64(location.to_string().as_bytes());
+        let mut steps = draft.steps(&self.shell.records);
+        if steps.reach_commit(&self.attempt, effects, fingerprint)? == Verdict::Commit {
+            execution.give_back(Some(Box::new(|| Ok(draft))));
+        }
+        Ok(())
     }
 
     /// Ends the attempt after an error. A job that caught it would continue as if a step had failed, or a wait were over.

@@ -12,13 +12,14 @@ use super::branches::{OnDrop, SETTLING_TIME};
 use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
 use super::options::{StepOptions, StepTry};
 use super::permit::Permit;
-use super::{Job, Run, Updated};
+use super::{Job, Run, Updated, is_in_step};
 use crate::api::client::CAUSE;
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::tries::Plan;
 use crate::format::json;
+use crate::format::position::Effects;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
 use crate::mutants::{Mutant, mutated};
@@ -46,8 +47,8 @@ impl<T: EntityState> Job<T> {
     ///
     /// # Errors
     ///
-    /// That of `action`. If the job handles it and continues, later attempts get it without running `action`: as a [`StepError`](crate::StepError)
-    /// with the same text, unless its type is [registered](crate::Kind::step_error). If the job returns it, the step runs again.
+    /// That of `action`, as a [`StepError`](crate::StepError) with the same text, unless its type is [registered](crate::Kind::step_error).
+    /// If the job handles it and continues, later attempts get it without running `action`. If the job returns it, the step runs again.
     ///
     /// ```
     /// use std::time::Duration;
@@ -140,7 +141,7 @@ impl<T: EntityState> Job<T> {
 
     /// A step that is a transaction on the entity. Its result is committed with its changes, so it takes effect exactly once.
     ///
-    /// A plain [`update`](Self::update) runs again in each attempt, also after each wait.
+    /// Unlike that of a plain [`update`](Self::update), its function does not run in a replay, which gets the stored result.
     ///
     /// # Errors
     ///
@@ -161,9 +162,12 @@ impl<T: EntityState> Job<T> {
         }
         let _open = run.open_step(name).await?;
         let mut failure = None;
-        let own_error = &mut failure;
+        let (own_error, is_nested) = (&mut failure, is_in_step());
         let updated = self.transact(Some(name), move |mut entity| async move {
             let mut steps = entity.steps();
+            steps
+                .reach_step(&run.attempt, name, Caller::Urgent, is_nested, Effects::NONE)
+                .await?;
             match steps
                 .begin_step(&run.attempt, name, Caller::Urgent, None)
                 .await?
@@ -231,7 +235,11 @@ impl<T: EntityState> Job<T> {
                 .map(|stored| self.run.decode_result(stored, None, json::decode_plain))
                 .transpose()
         };
-        read.await.map_err(|error| attempt.excuse(error))
+        let result = read.await.map_err(|error| attempt.excuse(error))?;
+        if result.is_some() {
+            attempt.note_result_read(step);
+        }
+        Ok(result)
     }
 
     /// The id of a step whose action may have run, whether it has a [`result`](Self::result) or not. `None` if it has never begun.
@@ -417,12 +425,19 @@ impl Run {
 
     async fn ask_to_begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
         // A step inside a running try must not be held up, or that try could not finish either.
-        let caller = CAUSE.try_with(|_| Caller::Urgent).unwrap_or(Caller::Job);
+        let is_nested = is_in_step();
+        let caller = if is_nested {
+            Caller::Urgent
+        } else {
+            Caller::Job
+        };
         let mut transaction = self.open().await;
-        let step = self
-            .steps(&mut transaction)
-            .begin_step(&self.attempt, name, caller, limit)
-            .await;
+        let mut steps = self.steps(&mut transaction);
+        let reached = steps.reach_step(&self.attempt, name, caller, is_nested, Effects::NONE);
+        let step = match reached.await {
+            Ok(_) => steps.begin_step(&self.attempt, name, caller, limit).await,
+            Err(error) => Err(error),
+        };
         self.commit(transaction, step).await
     }
 
@@ -485,11 +500,12 @@ impl Run {
         self.raise(name, error)
     }
 
-    /// In a strict kind, the job gets what its later attempts will get (rule W6).
+    /// The job gets what its later attempts will get (rule W6).
     fn raise_new(&self, name: &str, error: BoxError) -> BoxError {
         let types = &self.error_types;
-        let copy = self.is_strict.then(|| types.load(types.store(&error)));
-        self.raise(name, copy.flatten().unwrap_or(error))
+        let copy = types.load(types.store(&error));
+        let copy = copy.filter(|_| !mutated(Mutant::FirstErrorDiffers));
+        self.raise(name, copy.unwrap_or(error))
     }
 
     /// Remembers an error, to recognise it if it ends the attempt.

@@ -15,6 +15,7 @@ use super::branches::OnDrop;
 use super::options::{StepOptions, StepTry};
 use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
+use crate::format::position::Effects;
 use crate::format::record::State;
 use crate::format::steps::Source;
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
@@ -327,10 +328,16 @@ impl Run {
 
     async fn poll(&self, name: &str, awaited: &Awaited, until_ms: u64) -> Waited<State> {
         let mut transaction = self.open().await;
-        let waited = self
-            .steps(&mut transaction)
-            .poll_wait(&self.attempt, name, awaited.clone(), until_ms)
-            .await;
+        let (attempt, mut steps) = (&*self.attempt, self.steps(&mut transaction));
+        let reached = steps.reach_wait(attempt, name, awaited, Effects::NONE);
+        let waited = match reached.await {
+            Ok(_) => {
+                steps
+                    .poll_wait(attempt, name, awaited.clone(), until_ms)
+                    .await
+            }
+            Err(error) => Err(error),
+        };
         self.commit(transaction, waited).await
     }
 }

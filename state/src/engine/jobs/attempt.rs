@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::errors::Errors;
 use super::places::Places;
+use super::position::{Halt, Tracker};
 use super::record::Failed;
 use super::waits::PendingWait;
 use crate::format::steps::{Begun, StoredError};
@@ -47,6 +48,7 @@ pub struct Due {
 pub(crate) struct AttemptState {
     pub(crate) errors: Errors,
     pub(crate) places: Places,
+    pub(crate) tracker: Tracker,
     /// The steps and waits that have yielded their result.
     used: BTreeSet<String>,
     /// The number of each try that runs.
@@ -68,6 +70,16 @@ pub(crate) struct AttemptState {
     /// What an error of the attempt means, and the reason if that ends the job.
     verdict: (Failed, Option<String>),
     is_suspended: bool,
+    halt: Option<Halt>,
+}
+
+impl From<Tracker> for AttemptState {
+    fn from(tracker: Tracker) -> Self {
+        Self {
+            tracker,
+            ..Self::default()
+        }
+    }
 }
 
 /// Names.
@@ -183,6 +195,7 @@ impl AttemptState {
         if self.has_permit && !self.running.contains_key(step) && !self.is_used(step) {
             self.has_permit = false;
             self.running.insert(step.to_owned(), 1);
+            self.tracker.note_finished(step);
         }
     }
 
@@ -244,6 +257,22 @@ impl AttemptState {
 
     pub(crate) fn has_running_tries(&self) -> bool {
         !self.running.is_empty() || self.has_permit
+    }
+
+    /// Whether a try that was begun here is running.
+    pub(crate) fn has_begun_tries(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// Whether a step or a wait is running or pending.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.has_begun_tries() || !self.backoffs.is_empty() || self.wait.is_some()
+    }
+
+    /// Whether the step belongs to the pending race.
+    pub(crate) fn is_racing(&self, step: &str) -> bool {
+        self.wait()
+            .is_some_and(|wait| wait.steps().any(|own| own == step))
     }
 
     /// Whether the job's next commit must store something that the attempt has only noted.
@@ -358,6 +387,15 @@ impl AttemptState {
         self.is_suspended
     }
 
+    /// The owner ends the attempt. That overrides what the program makes of it.
+    pub(crate) fn halt(&mut self, why: Halt) {
+        self.halt.get_or_insert(why);
+    }
+
+    pub(crate) fn halted(&self) -> Option<&Halt> {
+        self.halt.as_ref()
+    }
+
     /// Classifies the error with which the attempt will end, unless the job is to end for good.
     pub(crate) fn classify(&mut self, how: Failed) {
         debug_assert!(!how.is_final(), "a final failure has a reason");
@@ -379,12 +417,15 @@ impl AttemptState {
     }
 
     pub(crate) fn failure(&self) -> Failed {
-        self.verdict.0
+        match self.halt {
+            Some(_) => Failed::Excusably,
+            None => self.verdict.0,
+        }
     }
 
     /// Why the job is not to be retried, if it is not.
     pub(crate) fn final_reason(&self) -> Option<&str> {
-        self.verdict.1.as_deref()
+        self.verdict.1.as_deref().filter(|_| self.halt.is_none())
     }
 
     /// The handler has returned, or was dropped.

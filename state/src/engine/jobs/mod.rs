@@ -6,6 +6,7 @@
 //! | [`record`] | whether and when the job is attempted again |
 //! | [`attempt`] | within one attempt: which names are used, what is pending or due, and how it ends |
 //! | [`places`] | which of its steps queue or run under limits |
+//! | [`position`] | whether the attempt replays, and so whether its changes outside steps are new |
 //! | [`errors`] | which errors and tries of steps are stored |
 //! | [`tries`] | whether and when a step is tried again |
 //! | [`waits`] | the outcome of a wait or a race |
@@ -16,6 +17,7 @@ pub(crate) mod attempt;
 pub(crate) mod errors;
 pub(crate) mod lifecycle;
 pub(crate) mod places;
+pub(crate) mod position;
 pub(crate) mod record;
 pub(crate) mod tries;
 pub(crate) mod waits;

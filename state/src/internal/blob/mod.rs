@@ -22,8 +22,10 @@ use http::Response;
 use crate::api::collections::Readable;
 use crate::api::entities::Entities;
 pub use crate::engine::jobs::attempt::Due;
+pub use crate::engine::jobs::position::Verdict;
 pub use crate::engine::jobs::record::Failed;
 pub use crate::engine::jobs::tries::Plan;
+pub use crate::format::position::Effects;
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };

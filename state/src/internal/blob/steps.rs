@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{
-    Attempt, Awaited, Blob, Caller, JobChange, Outcomes, Plan, Signal, Step, StoredError, Waited,
+    Attempt, Awaited, Blob, Caller, Effects, JobChange, Outcomes, Plan, Signal, Step, StoredError,
+    Verdict, Waited,
 };
 use crate::api::client::EntityClient;
 use crate::format::index::SHARD;
@@ -58,6 +59,9 @@ impl Blob {
     /// The result of a step, if it has one.
     pub async fn step_result(&self, job: &Attempt, name: &str) -> Result<Option<Bytes>, Error> {
         let result = self.reader().job_row(&job.name, &step_row(name)).await?;
+        if result.is_some() {
+            job.note_result_read(name);
+        }
         Ok(result.map(|result| result.data))
     }
 
@@ -74,6 +78,41 @@ impl Blob {
     /// The id of a step, if it has begun.
     pub async fn begun_id(&mut self, job: &Attempt, name: &str) -> Result<Option<String>, Error> {
         self.steps().begun_id(job, name).await
+    }
+
+    /// Decides about the changes that the beginning of a step would commit. `is_nested` says whether a try calls the step.
+    pub async fn reach_step(
+        &mut self,
+        job: &Attempt,
+        name: &str,
+        caller: Caller,
+        is_nested: bool,
+        effects: Effects,
+    ) -> Result<Verdict, Error> {
+        self.steps()
+            .reach_step(job, name, caller, is_nested, effects)
+            .await
+    }
+
+    /// Decides about the changes that a wait would commit.
+    pub async fn reach_wait(
+        &mut self,
+        job: &Attempt,
+        name: &str,
+        awaited: &Awaited,
+        effects: Effects,
+    ) -> Result<Verdict, Error> {
+        self.steps().reach_wait(job, name, awaited, effects).await
+    }
+
+    /// Decides about the changes of an explicit commit. Equal commits of two attempts have the same `fingerprint`.
+    pub fn reach_commit(
+        &mut self,
+        job: &Attempt,
+        effects: Effects,
+        fingerprint: u64,
+    ) -> Result<Verdict, Error> {
+        self.steps().reach_commit(job, effects, fingerprint)
     }
 
     /// Begins a try of a step, unless it has an outcome or has to wait.

@@ -7,18 +7,21 @@ use std::time::Duration;
 use funk::{OwnedShard, ShardGuard};
 use funk_history::trace::{Handler, Source, Stage, Trace};
 use futures_util::FutureExt;
-use futures_util::future::{join, try_join};
+use futures_util::future::{join, try_join, try_join3};
+use tokio::sync::watch;
 
 use super::Scheduler;
 use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
+use crate::engine::jobs::position::{Halt, Tracker};
 use crate::engine::jobs::record::{Failed, JobRecord};
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
+use crate::format::position::{Effects, Position};
 use crate::format::record::{Content, RecordKey};
-use crate::format::steps::{IMPORT_MAP, Progress, RETRY};
+use crate::format::steps::{IMPORT_MAP, Progress, RESUMED, RETRY, SEED};
 use crate::format::tickets::{Failures, TicketState};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
@@ -30,6 +33,8 @@ use crate::shell::shards::owned;
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::Steps;
+use crate::shell::transaction::steps::permits::cause_of_job;
+use crate::shell::transaction::steps::position::position_row;
 use crate::shell::transaction::stored::Stored;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::{Error, ErrorKind};
@@ -56,6 +61,7 @@ struct Run<'a> {
 /// What the owner commits to a job's entity by itself.
 enum Change {
     Wake,
+    Rerun,
     /// The record says why.
     Fail(Progress),
     Suspend(Option<Failures>),
@@ -73,6 +79,7 @@ impl Change {
         steps.writer.changes.attempt = Some(attempt.id);
         match self {
             Self::Wake => steps.writer.renew_job(job, None),
+            Self::Rerun => steps.rerun(attempt).await?,
             Self::Fail(progress) => {
                 let reason = progress.error.unwrap_or_default();
                 if !steps.fail_job(job, &reason).await? {
@@ -214,6 +221,37 @@ impl Run<'_> {
             true => try_join(reader.failure(name), reader.version(name, rows)).await?,
             false => (None, None),
         };
+        let (mut seed, mut position, mut resumed) = (None, None, None);
+        if has_rows {
+            let count = async {
+                match failure {
+                    Some(_) => Ok(Some(reader.job_json(name, RESUMED).await?.unwrap_or(0))),
+                    None => Ok(None),
+                }
+            };
+            let own = reader.job_json::<Position>(name, position_row(failure.is_some()));
+            (seed, position, resumed) = try_join3(reader.job_row(name, SEED), own, count).await?;
+        }
+        let (seed, gateway) = (seed.map(|row| row.data), &self.scheduler.records.gateway);
+        let is_upgraded = gateway.is_upgraded();
+        let mut cause = cause_of_job(
+            &self.entity,
+            name,
+            self.id,
+            seed.clone(),
+            resumed,
+            is_upgraded,
+        );
+        if position.as_ref().is_some_and(|it| !it.commits.is_empty()) {
+            cause = cause.without_ordinals();
+        }
+        let stored = Stored::new(has_rows, self.scheduler.further_pages.clone());
+        let stored = stored.with(seed, position.as_ref());
+        // A node of the last release would continue the job, and leave its position behind.
+        let tracker = match position {
+            None if !is_upgraded => Tracker::default(),
+            position => Tracker::new(position.unwrap_or_default()),
+        };
         let job = self
             .read()
             .ok_or_else(|| self.scheduler.custody.unavailable())?;
@@ -227,8 +265,9 @@ impl Run<'_> {
             node: self.scheduler.node.clone(),
             id: self.id,
             had_tickets: content.head().tickets_of(name).next().is_some(),
-            state: Default::default(),
-            stored: Stored::new(has_rows, self.scheduler.further_pages.clone()).into(),
+            cause: cause.into(),
+            state: watch::Sender::new(tracker.into()),
+            stored: stored.into(),
             progressed: Default::default(),
         };
         Ok(Some((attempt, is_half_imported)))
@@ -261,6 +300,18 @@ impl Run<'_> {
             () = guard.draining() => None,
             removed = self.watch_entity(&attempt) => return removed.and_then(|()| self.delete()),
             result = self.attempt(&attempt) => Some(result?),
+        };
+        let is_success = matches!(ended, Some(Ok(())));
+        if (is_success && !attempt.is_suspended()) || attempt.given_up().is_some() {
+            // An error halts the attempt.
+            _ = attempt.reach_end(Effects::NONE);
+        }
+        let ended = match attempt.read(|state| state.halted().cloned()) {
+            Some(Halt::Rerun) if ended.is_some() => {
+                return self.replace(&attempt, Change::Rerun).await;
+            }
+            Some(Halt::Fail(reason)) => ended.and(Some(Err(reason))),
+            _ => ended,
         };
         match ended {
             None if mutated(Mutant::MoveIsAnAttempt) => None,
@@ -426,7 +477,8 @@ impl Run<'_> {
         let node = &self.scheduler.node;
         self.record.sync_shard().await.ok()?;
         let has_unhandled = attempt.read(|state| !state.errors.unhandled().is_empty());
-        if has_unhandled || attempt.read(|state| !state.errors.uncounted().is_empty()) {
+        let has_uncounted = attempt.read(|state| !state.errors.uncounted().is_empty());
+        if has_unhandled || has_uncounted || attempt.has_unstored_cause() {
             self.apply(attempt, Change::ForgetUnhandled).await?;
         }
         let content = self.snapshot().await?;

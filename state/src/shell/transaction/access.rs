@@ -187,10 +187,10 @@ impl<'a> Reader<'a> {
         Ok((rows, bytes >= max_bytes))
     }
 
-    /// Spares the commit the read of a row that is known not to exist.
-    pub(super) fn note_missing(&self, name: &str, item: &[u8]) {
+    /// Spares the commit the read of a row whose existence is known.
+    pub(super) fn note_existence(&self, name: &str, item: &[u8], exists: bool) {
         if let Some((map, (_, changes))) = self.head.maps.get(name).zip(self.locked) {
-            lock(&changes.existed).insert(Owner::of(self.key).row(map.id, item), false);
+            lock(&changes.existed).insert(Owner::of(self.key).row(map.id, item), exists);
         }
     }
 

@@ -10,13 +10,16 @@ use super::stored::Stored;
 use crate::engine::jobs::attempt::AttemptState;
 #[cfg(feature = "http")]
 use crate::engine::jobs::attempt::Due;
+use crate::engine::jobs::position::{Found, Halt, Tracker};
 use crate::engine::jobs::record::Failed;
+use crate::format::position::Effects;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
 use crate::types::step_limit::Limit;
+use crate::wire::causes::Cause;
 
 /// The longest sleep until a deadline. Deadlines follow the wall clock, which can be stepped, as when a test skips time.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
@@ -39,6 +42,8 @@ pub struct Attempt {
     /// Whether the job had tickets then.
     pub(crate) had_tickets: bool,
     pub(crate) node: Arc<Node>,
+    /// The cause of the calls outside steps (rule W24).
+    pub(crate) cause: Arc<Cause>,
     pub(crate) state: watch::Sender<AttemptState>,
     pub(crate) stored: Mutex<Stored>,
     /// Notified when the result of a step is durable.
@@ -152,9 +157,63 @@ impl Attempt {
 
     /// Says in which version the program has this job. Its next commit stores that, unless the job has begun before (rule W16).
     pub fn declare_version(&self, version: u32) {
+        self.update(|state| state.tracker.declare_version(version));
         if self.version.is_none() && version > 1 && !mutated(Mutant::JobVersionForgotten) {
             self.update(|state| state.unstored_version = Some(version));
         }
+    }
+
+    /// Asks the tracker for a decision. If that ends the attempt, so does each later request.
+    pub(crate) fn track<R>(
+        &self,
+        decide: impl FnOnce(&mut Tracker) -> Result<R, Halt>,
+    ) -> Result<R, Error> {
+        self.check_running()?;
+        self.update(|state| {
+            let decided = decide(&mut state.tracker);
+            decided.map_err(|why| {
+                state.halt(why.clone());
+                error_of(&why)
+            })
+        })
+    }
+
+    /// Fails if the owner has ended the attempt.
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
+        self.read(|state| state.halted().map(error_of).map_or(Ok(()), Err))
+    }
+
+    /// Ends the attempt with a failure that uses up none, whatever the program does next. Returns the error for the program.
+    pub fn halt(&self, reason: String) -> Error {
+        let why = Halt::Fail(reason);
+        let error = error_of(&why);
+        self.update(|state| state.halt(why));
+        error
+    }
+
+    /// The job's own code has read the entity (rule W23).
+    pub fn note_read(&self) {
+        self.update(|state| state.tracker.note_read());
+    }
+
+    /// The job's own code asks for a commit, but has no transaction (rule W23).
+    pub fn note_empty_commit(&self) {
+        self.update(|state| state.tracker.commit(Effects::NONE, 0));
+    }
+
+    /// The job has read the stored result of a step, in place of calling the step (rule W26).
+    pub(crate) fn note_result_read(&self, step: &str) {
+        self.update(|state| state.tracker.visit(step, 0, Found::Outcome));
+    }
+
+    /// Call it before the job ends, with the effects of its last transaction (rule W23).
+    pub fn reach_end(&self, effects: Effects) -> Result<(), Error> {
+        self.track(|tracker| tracker.end(effects))
+    }
+
+    /// Whether calls depend on a seed that may not be stored yet (rule W24).
+    pub(crate) fn has_unstored_cause(&self) -> bool {
+        self.cause.has_calls() && lock(&self.stored).seed.is_none()
     }
 
     /// Whether earlier attempts have left rows that this one has not got yet (rule W11).
@@ -239,6 +298,14 @@ impl Attempt {
             ))),
         }
     }
+}
+
+fn error_of(why: &Halt) -> Error {
+    let reason = match why {
+        Halt::Rerun => "this attempt has taken another path than the last one; the job runs again",
+        Halt::Fail(reason) => reason,
+    };
+    Error::new(ErrorKind::Cancelled, reason)
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), Error> {

@@ -57,6 +57,12 @@ impl Changes {
             && !self.is_applying_jobs
     }
 
+    /// Whether a queued change ends or replaces this job.
+    pub(crate) fn ends_job(&self, job: &str) -> bool {
+        let mut queued = self.queued_jobs.iter();
+        queued.any(|(name, change)| name == job && !matches!(change, JobChange::Ensure(_)))
+    }
+
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.error.clone().map_or(Ok(()), Err)
     }

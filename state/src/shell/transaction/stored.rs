@@ -7,7 +7,10 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::format::steps::{STEP, error_rows, error_rows_of};
+use crate::format::position::Position;
+use crate::format::steps::{
+    STEP, error_rows, error_rows_of, event_row, signal_row, step_row, wait_row,
+};
 use crate::mutants::{Mutant, mutated};
 
 /// How many pages the attempts of one node get beyond the first of each. That is about 128 MiB.
@@ -26,6 +29,12 @@ pub(crate) struct Stored {
     pub(super) is_unmarked: bool,
     /// Set once it has been read.
     pub(super) seed: Option<Bytes>,
+    /// Whether the row of the attempt's position is known to exist.
+    pub(super) has_position: bool,
+    /// The outcomes that no page has, so that the owner learns when the program reaches its position (rule W23).
+    withheld: Vec<String>,
+    /// The step among these.
+    pub(super) withheld_step: Option<String>,
     further_pages: Arc<Semaphore>,
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -39,9 +48,35 @@ impl Stored {
             has_earlier_marks: false,
             is_unmarked: false,
             seed: None,
+            has_position: false,
+            withheld: Vec::new(),
+            withheld_step: None,
             further_pages,
             permits: Vec::new(),
         }
+    }
+
+    /// Adds the rows that were read before the attempt.
+    pub(crate) fn with(mut self, seed: Option<Bytes>, position: Option<&Position>) -> Self {
+        (self.seed, self.has_position) = (seed, position.is_some());
+        let Some(position) = position else {
+            return self;
+        };
+        if let Some(wait) = &position.wait {
+            self.withheld = [signal_row, event_row, wait_row]
+                .map(|row| row(&wait.name))
+                .into();
+        }
+        if position.wait.is_none() || position.checks_step {
+            self.withheld_step = position.step.as_ref().map(|step| step.name.clone());
+            self.withheld
+                .extend(self.withheld_step.as_deref().map(step_row));
+        }
+        self
+    }
+
+    pub(super) fn withholds(&self, item: &str) -> bool {
+        self.withheld.iter().any(|own| own == item)
     }
 
     pub(super) fn add(&mut self, item: impl AsRef<[u8]>) {

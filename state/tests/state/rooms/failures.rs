@@ -204,7 +204,9 @@ fn w14_resuming_tries_all_parallel_steps_again_but_none_whose_error_was_handled(
         let failed = world.await_failed_job().await;
         assert!(world.client.resume_failed_job(&failed).await.unwrap());
         assert_eq!(world.outcome().await, JobOutcome::NoResult);
-        assert_eq!(effects(0).await, ["handled", "a", "b", "a", "b"]);
+        let mut tries = effects(0).await;
+        tries.sort();
+        assert_eq!(tries, ["a", "a", "b", "b", "handled"]);
     });
 }
 

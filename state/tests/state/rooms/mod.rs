@@ -14,6 +14,7 @@ mod lagging;
 mod limits;
 mod messages;
 mod operators;
+mod positions;
 mod processes;
 mod rejections;
 mod repairs;

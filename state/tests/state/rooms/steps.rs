@@ -170,7 +170,7 @@ fn w1_steps_run_once_and_are_matched_by_name() {
             // As if the program had changed.
             let names = match job.attempt() {
                 1 => &["a", "b"][..],
-                _ => &["new", "b", "a"],
+                _ => &["b", "a"],
             };
             for &name in names {
                 let step = job.step(name, async |_| outside(name, name.to_owned()).await);
@@ -181,13 +181,13 @@ fn w1_steps_run_once_and_are_matched_by_name() {
             effect("end");
             match job.attempt() {
                 1 => std::future::pending().await,
-                _ => Ok(()),
+                _ => job.step("new", |_| outside("new", ())).await,
             }
         });
         world.order().await;
         effects(3).await;
         world.crash_owner().await;
-        assert_eq!(effects(5).await, ["a", "b", "end", "new", "end"]);
+        assert_eq!(effects(5).await, ["a", "b", "end", "end", "new"]);
         world.await_no_job().await;
         assert_eq!(world.peek("a").await.1, [1]);
     });

@@ -1,4 +1,4 @@
-//! The options of one step, and the errors of a strict kind (rules W6, W7 and W18).
+//! The options of one step, and its stored error (rules W6, W7 and W18).
 
 use funk_state::{
     BoxError, Job, JobOutcome, Retry, RetryPolicy, StepError, StepOptions, StepTimeout, StepTry,
@@ -80,10 +80,9 @@ fn w7_operators_see_the_error_of_a_step_that_backs_off_beside_a_wait() {
 }
 
 #[test]
-fn w6_a_strict_job_gets_the_same_error_in_every_attempt() {
+fn w6_a_job_gets_the_same_error_in_every_attempt() {
     simulate(async {
-        let strict = || Entities::builder().kind(kind().job("order", order).strict_jobs());
-        let world = World::with(strict).await;
+        let world = World::with(rooms).await;
         program(async |job| {
             let failed = job.step("card", |_| fail("card", std::fmt::Error)).await;
             effect(failed.unwrap_err().is::<StepError>());

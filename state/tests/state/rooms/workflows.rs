@@ -79,7 +79,7 @@ fn w6_caught_errors_come_back_with_their_types_and_their_steps_do_not_run() {
             effects(4).await,
             [
                 "card",
-                "TimedOut, no, false",
+                "TimedOut, no, true",
                 "TimedOut, no, true",
                 "retried"
             ]
@@ -127,7 +127,9 @@ fn w7_progress_resets_the_attempts_of_a_job() {
         let world = World::with(rooms).await;
         program(async |job| {
             let done = EFFECTS.with_borrow(Vec::len);
-            succeed(&job, &done.to_string()).await?;
+            for round in 0..=done {
+                succeed(&job, &round.to_string()).await?;
+            }
             if done < 5 {
                 Err("again".into())
             } else {

@@ -17,6 +17,7 @@ mod log;
 mod non_member;
 mod operations;
 mod overload;
+mod positions;
 mod puppet;
 mod receipts;
 mod rejections;

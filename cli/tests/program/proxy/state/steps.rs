@@ -276,11 +276,13 @@ fn w11_an_attempt_gets_the_outcomes_of_earlier_ones_at_once() {
 
     let job = attempt(&proxy, "2", None);
     assert_eq!(job.request.header("funk-replay"), Some("true"));
-    let page = r#"{"text":[["event/e 0","one"],["step/text","hold"],["wait/nap",""]],"base64":[["step/bytes","/w=="]],"more":false}"#;
+    let page = r#"{"text":[["step/text","hold"],["wait/nap",""]],"base64":[["step/bytes","/w=="]],"more":false}"#;
     job.state("POST", "/replay").is(200, page);
     // It leaves the key unlocked.
     proxy.value("k").is(404, "");
     job.state("POST", "/replay").is(200, r#"{"text":[],"#);
+    // No page has the outcome at the job's position (rule W23).
+    job.state("POST", "/events/e?skip=0").is(200, "one");
     job.state("POST", "/events/e?skip=1").is(200, "two");
     job.state("POST", "/waits/w?skip=1&at=0").is(400, "skip");
 }

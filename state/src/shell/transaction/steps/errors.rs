@@ -104,13 +104,15 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Call this before a row of a failed step is stored. An update that fails is rolled back with its beginning, which has noted it as the handler's (rule W14).
+    /// Call this before an error of a step is stored. An update that fails is rolled back with its beginning, so this repeats that.
+    ///
+    /// The mark outlasts the error. Without it, the next try would look like a renamed step (rule W26).
     async fn note_failed_update(&mut self, attempt: &Attempt, step: &str) -> Result<(), Error> {
         let job = &attempt.name;
-        if attempt.failure.is_some()
-            && self.get(job, &begun_row(step)).await?.is_none()
+        if self.get(job, &begun_row(step)).await?.is_none()
             && self.get(job, &step_row(step)).await?.is_none()
         {
+            self.put_own(attempt, &begun_row(step), json(&Begun::default()))?;
             self.note_handlers(attempt, HANDLER, step)?;
         }
         Ok(())
@@ -201,6 +203,7 @@ impl Steps<'_> {
                 self.remove_errors(job, &step, number).await?;
             }
         }
+        self.keep_cause(attempt).await?;
         self.store_counts(attempt).await
     }
 

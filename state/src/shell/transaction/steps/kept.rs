@@ -3,6 +3,7 @@
 use super::{Steps, json, parse, text};
 use crate::format::head::Head;
 use crate::format::job_notes::{Kept, MAX_NOTED_REASON_BYTES};
+use crate::format::position::HANDLER_POSITION;
 use crate::format::record::State;
 use crate::format::steps::{
     EXHAUSTED, EXPIRED_REASON, FAILURE, FINAL, HANDLED, HANDLER, HANDLER_SIGNAL, KEEP, KEPT, LEFT,
@@ -118,7 +119,7 @@ impl Steps<'_> {
         for (name, _) in self.take_rows(job, HANDLER_SIGNAL).await? {
             self.remove(job, &signal_row(&name));
         }
-        for row in [FAILURE, EXHAUSTED, KEPT, HANDLED] {
+        for row in [FAILURE, EXHAUSTED, KEPT, HANDLED, HANDLER_POSITION] {
             self.remove(job, row);
         }
         if mutated(Mutant::ResumedJobGetsNewSeed) {

@@ -10,6 +10,7 @@
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
+//! | [`position`] | how far a job's code has come |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`tickets`] | queues and admits limited steps |
 //! | [`results`] | begins and finishes steps |
@@ -25,6 +26,7 @@ mod mailboxes;
 mod orders;
 mod outcomes;
 pub(crate) mod permits;
+pub(crate) mod position;
 pub(crate) mod replay;
 pub(crate) mod results;
 pub(crate) mod signals;
@@ -141,7 +143,7 @@ impl Steps<'_> {
     async fn get_own(&self, attempt: &Attempt, item: &str) -> Result<Option<State>, Error> {
         if lock(&attempt.stored).lacks(item) {
             self.view()
-                .note_missing(&map_of(&attempt.name), item.as_bytes());
+                .note_existence(&map_of(&attempt.name), item.as_bytes(), false);
             return Ok(None);
         }
         self.get(&attempt.name, item).await
@@ -189,6 +191,7 @@ impl Steps<'_> {
 
     fn check_usable(&self, attempt: &Attempt, name: &str) -> Result<(), Error> {
         self.check_current(attempt)?;
+        attempt.check_running()?;
         attempt.check_unused(name)
     }
 

@@ -14,6 +14,7 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
+use crate::types::ids::JobId;
 use crate::types::limits::MAX_STEPS;
 use crate::wire::causes::Cause;
 use crate::wire::encode;
@@ -35,9 +36,34 @@ impl IdPrefix {
     }
 }
 
+/// The seed of a job that has stored none yet.
+fn seed_of(id: JobId) -> Bytes {
+    format!("{:016x}", id.0).into()
+}
+
+/// Rule W24: the cause of the calls outside steps. The handler of a failure has another after each resumption, which `resumed` counts.
+pub(crate) fn cause_of_job(
+    entity: &RecordKey,
+    job: &str,
+    id: JobId,
+    seed: Option<Bytes>,
+    resumed: Option<u32>,
+    is_upgraded: bool,
+) -> Cause {
+    let seed = seed.filter(|_| !mutated(Mutant::ReplayedCallRepeats));
+    let item = WorkItem::Step {
+        job: job.to_owned(),
+        seed: seed.unwrap_or_else(|| seed_of(id)).into(),
+        step: None,
+    };
+    let entity = entity.clone();
+    Cause::of_job(Work { entity, item }, resumed, is_upgraded)
+}
+
 impl Attempt {
-    fn new_seed(&self) -> Bytes {
-        format!("{:016x}", self.id.0).into()
+    /// The cause of a call that names no step. There is none while a try runs, because the call may come from its action.
+    pub(crate) fn cause_of_own_call(&self) -> Option<Arc<Cause>> {
+        (!self.read(|state| state.has_begun_tries())).then(|| self.cause.clone())
     }
 
     /// The cause of the calls of a step that has begun. Without the step's `name`, their receipts last until the job ends.
@@ -50,7 +76,7 @@ impl Attempt {
         let seed = lock(&self.stored).seed.clone();
         let item = WorkItem::Step {
             job: self.name.clone(),
-            seed: seed.unwrap_or_else(|| self.new_seed()).into(),
+            seed: seed.unwrap_or_else(|| seed_of(self.id)).into(),
             step: name.map(str::to_owned),
         };
         let is_upgraded = self
@@ -79,7 +105,9 @@ impl Reader<'_> {
                 });
             }
         }
-        Ok(false)
+        // A job that has only made calls outside steps stores its seed when it loses its first id.
+        let id = self.head.jobs.get(job);
+        Ok(step.is_none() && id.is_some_and(|id| seed_of(*id) == seed))
     }
 }
 
@@ -91,12 +119,15 @@ impl Steps<'_> {
         step: &str,
     ) -> Result<Option<IdPrefix>, Error> {
         let (job, records) = (&attempt.name, self.writer.records);
+        let withheld = lock(&attempt.stored).withheld_step.clone();
         let (knows_all_steps, is_unmarked) = {
             let stored = lock(&attempt.stored);
             let has_traces = stored.has_errors || stored.has_earlier_marks;
             (stored.unread.is_none() && !has_traces, stored.is_unmarked)
         };
         let permits = knows_all_steps
+            // The program would take a step that no page has had for a new one.
+            && withheld.is_none_or(|step| attempt.read(|state| state.is_used(&step)))
             && attempt.failure.is_none()
             && self.id_of(job) == Some(attempt.id)
             && records.node.departure(self.owned).is_none()
@@ -117,6 +148,14 @@ impl Steps<'_> {
         Ok(Some(IdPrefix::new(self.writer.key, &seed)))
     }
 
+    /// Rule W24: stores the seed if calls depend on it. Call it before the job gets a new id.
+    pub(super) async fn keep_cause(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        if attempt.has_unstored_cause() && self.get(&attempt.name, SEED).await?.is_none() {
+            self.put(&attempt.name, SEED, text(seed_of(attempt.id)))?;
+        }
+        Ok(())
+    }
+
     /// A new seed is not remembered, because its transaction may fail.
     pub(super) async fn seed(&mut self, attempt: &Attempt) -> Result<Bytes, Error> {
         if let Some(seed) = lock(&attempt.stored).seed.clone() {
@@ -125,7 +164,7 @@ impl Steps<'_> {
         if let Some(seed) = self.get(&attempt.name, SEED).await? {
             return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
         }
-        let seed = text(attempt.new_seed());
+        let seed = text(seed_of(attempt.id));
         self.put(&attempt.name, SEED, seed.clone())?;
         Ok(seed.data)
     }

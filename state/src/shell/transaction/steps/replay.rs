@@ -59,7 +59,7 @@ impl Steps<'_> {
                 }
                 _ => false,
             };
-            if is_final {
+            if is_final && !stored.withholds(item) {
                 rows.push((item.to_owned(), value));
             }
         }

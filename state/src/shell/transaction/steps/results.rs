@@ -53,6 +53,8 @@ impl Steps<'_> {
     ) -> Result<Step<State>, Error> {
         self.apply_queued().await?;
         self.check_usable(attempt, name)?;
+        self.find_position(attempt).await?;
+        self.store_position(attempt)?;
         if !attempt.update(|state| state.call_step(name)) {
             self.store_notes(attempt, Some(name)).await?;
         }
@@ -168,6 +170,10 @@ impl Steps<'_> {
             self.put_own(attempt, &step_row(name), result)?;
             self.remove_ticket(attempt, name);
             attempt.update(|state| state.finish_step(name));
+            // A permitted step has had no commit of its own before this one.
+            if self.id_of(job) == Some(attempt.id) {
+                self.store_position(attempt)?;
+            }
             self.count(Count::StepStored);
         }
         Ok(())

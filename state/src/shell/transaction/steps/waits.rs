@@ -54,6 +54,34 @@ fn check_race(sources: &[Source]) -> Result<(), Error> {
         .try_for_each(|source| check_name(source.name()))
 }
 
+/// The wait that the attempt reaches with this call, before anything stored is known.
+pub(super) fn pending_wait(
+    attempt: &Attempt,
+    name: &str,
+    awaited: &Awaited,
+    until_ms: u64,
+) -> Result<PendingWait, Error> {
+    let mut wait = PendingWait {
+        name: name.to_owned(),
+        takes_signal: matches!(awaited, Awaited::Signal),
+        deadline: Deadline {
+            until_ms,
+            ..Deadline::default()
+        },
+    };
+    match awaited {
+        Awaited::Time | Awaited::Signal => {}
+        Awaited::Event => {
+            wait.name = event_wait(name, attempt.read(|state| state.event_count(name)));
+            wait.deadline.sources.push(Source::Event(name.to_owned()));
+        }
+        Awaited::Race(sources) => {
+            wait.deadline.sources = check_race(sources).map(|()| sources.clone())?
+        }
+    }
+    Ok(wait)
+}
+
 impl Steps<'_> {
     /// Decides a wait if it can. While it is pending, the attempt may ask again, or [be suspended](Self::begin_waiting).
     pub(crate) async fn poll_wait(
@@ -63,24 +91,7 @@ impl Steps<'_> {
         awaited: Awaited,
         until_ms: u64,
     ) -> Result<Waited<State>, Error> {
-        let mut wait = PendingWait {
-            name: name.to_owned(),
-            takes_signal: matches!(awaited, Awaited::Signal),
-            deadline: Deadline {
-                until_ms,
-                ..Deadline::default()
-            },
-        };
-        match &awaited {
-            Awaited::Time | Awaited::Signal => {}
-            Awaited::Event => {
-                wait.name = event_wait(name, attempt.read(|state| state.event_count(name)));
-                wait.deadline.sources.push(Source::Event(name.to_owned()));
-            }
-            Awaited::Race(sources) => {
-                wait.deadline.sources = check_race(sources).map(|()| sources.clone())?
-            }
-        }
+        let mut wait = pending_wait(attempt, name, &awaited, until_ms)?;
         self.apply_queued().await?;
         self.check_usable(attempt, &wait.name)?;
         match attempt.read(|state| state.wait().cloned()) {
@@ -92,6 +103,9 @@ impl Steps<'_> {
         }
         let waited = self.decide(attempt, &mut wait).await?;
         attempt.update(|state| {
+            if let Some(Source::Step(step)) = &wait.deadline.winner {
+                state.tracker.note_finished(step);
+            }
             let winner = match &waited {
                 Waited::Pending => return state.keep_waiting(wait),
                 Waited::Step(step) => Some(step.as_str()),
@@ -102,7 +116,7 @@ impl Steps<'_> {
                 state.skip_events(name, state.event_count(name).saturating_add(1));
             }
         });
-        Ok(waited)
+        self.store_position(attempt).map(|()| waited)
     }
 
     async fn decide(
@@ -188,7 +202,7 @@ impl Steps<'_> {
         Ok(())
     }
 
-    async fn failed_step(
+    pub(super) async fn failed_step(
         &self,
         attempt: &Attempt,
         wait: &PendingWait,
@@ -204,7 +218,11 @@ impl Steps<'_> {
     }
 
     /// The first source whose value is among the job's own rows.
-    async fn first_stored(&self, job: &str, wait: &PendingWait) -> Result<Option<Source>, Error> {
+    pub(super) async fn first_stored(
+        &self,
+        job: &str,
+        wait: &PendingWait,
+    ) -> Result<Option<Source>, Error> {
         for source in wait.sources() {
             if self.get(job, &wait.row_of(&source)).await?.is_some() {
                 return Ok(Some(source));
@@ -253,7 +271,10 @@ impl Steps<'_> {
             takes_signal: false,
             until_ms: crate::later(begun.retry_ms, Default::default()),
         });
+        self.keep_cause(attempt).await?;
         if let Some(wait) = pending {
+            attempt.update(|state| state.tracker.suspend(&wait.name, !state.is_busy()));
+            self.store_position(attempt)?;
             // The lock was released since the wait has looked.
             let has_winner = self.first_stored(job, &wait).await?.is_some()
                 || self

@@ -1,0 +1,83 @@
+//! What a job does outside its steps (rules W23 and W25).
+
+use super::collections::{change, request};
+use super::puppet::{Handler, Puppet, send_to};
+use super::steps::attempt;
+use crate::common::Scratch;
+
+fn running_job(scratch: &Scratch) -> (Puppet, Handler) {
+    let proxy = Puppet::alone(scratch, "--state log --job /job");
+    let start = [
+        "PUT  0",
+        "PUT /maps/m/a 0",
+        "PUT /jobs/a?attempts=1&backoff=0.01",
+    ];
+    request(&proxy, "k", &start, 200);
+    let job = attempt(&proxy, "1", None);
+    (proxy, job)
+}
+
+#[test]
+fn w23_changes_before_a_stored_step_or_wait_are_discarded() {
+    let scratch = Scratch::new("state-positions");
+    let (proxy, mut job) = running_job(&scratch);
+    change(
+        &job,
+        &["POST /logs/l one", "POST /commit", "POST /logs/l two"],
+    );
+    job.state("POST", "/steps/pack").is(201, "");
+    change(&job, &["PUT /steps/pack done", "POST /logs/l three"]);
+    job.state("POST", "/sleeps/nap?after=0.2").is(202, "");
+    job.respond(200, "");
+
+    let job = attempt(&proxy, "1", None);
+    change(
+        &job,
+        &["POST /logs/l one", "POST /commit", "POST /logs/l two"],
+    );
+    job.state("POST", "/steps/pack").is(200, "done");
+    change(&job, &["POST /logs/l three", "POST /sleeps/nap?after=0.2"]);
+    change(&job, &["POST /logs/l four", "POST /commit"]);
+    let log = job.state("GET", "/logs/l").text();
+    for entry in ["one", "two", "three", "four"] {
+        assert_eq!(log.matches(&format!("\"{entry}\"")).count(), 1, "{log}");
+    }
+}
+
+#[test]
+fn w25_a_job_runs_again_rather_than_overwrite_a_change() {
+    let scratch = Scratch::new("state-overwrites");
+    let (proxy, mut job) = running_job(&scratch);
+    for (round, (path, is_in_try)) in [("", false), ("/maps/m/a", false), ("", true)]
+        .into_iter()
+        .enumerate()
+    {
+        job.state("GET", path).is(200, "");
+        let begun = job.state("POST", "/steps/pack?errors=true&tries=true");
+        begun.is(201, "");
+        request(&proxy, "k", &[&format!("PUT {path} new-{round}")], 200);
+        let header = match is_in_try {
+            true => format!("funk-step: {}\r\n", &begun.text()[..32]),
+            false => String::new(),
+        };
+        let written = send_to("PUT", &job.url(path), &header, b"old").read();
+        written.is(409, "has changed since the job read it");
+        // A program that ignores the error cannot end the job, and uses up no attempt.
+        job.state("POST", "/rollback").is(204, "");
+        job.respond(200, "");
+        job = attempt(&proxy, "1", None);
+    }
+    // Its own writes are no conflict.
+    job.state("GET", "").is(200, "new-2");
+    change(
+        &job,
+        &[
+            "POST /commit",
+            "PUT  a",
+            "POST /commit",
+            "PUT  b",
+            "POST /commit",
+        ],
+    );
+    proxy.value("k").is(200, "b");
+}
