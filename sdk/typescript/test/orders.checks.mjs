@@ -53,10 +53,10 @@ export function testOrders(cluster) {
     });
   }
 
-  test('stored outcomes take no request, but still commit changes, count events and use up their names', async () => {
+  test('stored outcomes take no request, repeat no change, and still count events and use up their names', async () => {
     await start('replayed', 'replayed', { attempts: 2, backoff: 0.01 });
     assert.match(JSON.stringify(await resultOf('replayed')), /small.* twice/);
-    assert.deepEqual((await events('replayed')).slice(0, 3), [[true, 255, 'é', null, 1], [false, 255, 'é', null, 1], [2, 2]]);
+    assert.deepEqual((await events('replayed')).slice(0, 3), [[true, 255, 'é', null, 1], [false, 255, 'é', null, 1], [1, 2]]);
   });
 
   test('a value that middleware without the kind sets last has its own terms', async () => {

@@ -211,10 +211,11 @@ guarded.job('unmarked', async (job) => {
   job.setResult([runsOf(job), await job.begun('plain'), await job.begun('never')]);
 }, { markSteps: false });
 
-// The second attempt reaches a stored step after a new one that was retried.
+// The second attempt reaches a stored step after a new one that was retried. Only a job with parallel steps may do that.
 guarded.job('reordered', async (job) => {
   if (runsOf(job).length > 0) await job.step('new', () => credit(job, 'new'), { backoff: 0.001 });
-  await job.step('stored', () => runsOf(job).push('stored'));
+  const beside = runsOf(job).length === 0 && job.step('beside', () => {});
+  await Promise.all([beside, job.step('stored', () => runsOf(job).push('stored'))]);
   if (runsOf(job).length === 1) throw new Busy();
   job.setResult(runsOf(job));
 }, { markSteps: false });
