@@ -264,7 +264,12 @@ fn w14_failed_jobs_are_listed_resumed_and_discarded_by_filters() {
     assert_eq!(keys("--failed --error down"), "ca");
     assert_eq!(keys("--state waiting"), "");
     assert_eq!(keys("--state waiting --job ship"), "");
-    for mistyped in ["jobs", "jobs proxy a", "retry --failed", "cancel --failed"] {
+    for mistyped in [
+        "jobs",
+        "jobs proxy a",
+        "retry --failed",
+        "cancel --failed --discard",
+    ] {
         site.state(&format!("{mistyped} --job shpi"))
             .fails(1, &["no job has the name", "--allow-unknown"]);
     }
