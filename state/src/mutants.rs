@@ -221,11 +221,11 @@ funk::declare_mutants! {
     KeptJobsUncounted = "kept-jobs-uncounted",
     /// Only the unread signals of strict kinds raise the condition (rule W15).
     OnlyStrictKindsReport = "only-strict-kinds-report",
-    /// An expiry erases kept jobs, compensations and unread signals (rule W30).
+    /// An expiry erases kept jobs, compensations and unread signals (rule W27).
     ExpiryErasesJobs = "expiry-erases-jobs",
-    /// An expiry also stops the jobs that were started or resumed after its time (rule W30).
+    /// An expiry also stops the jobs that were started or resumed after its time (rule W27).
     ExpiryStopsLaterJobs = "expiry-stops-later-jobs",
-    /// A job runs although an import has not written all its rows (rule W31).
+    /// A job runs although an import has not written all its rows (rule W28).
     HalfImportedJobRuns = "half-imported-job-runs",
     /// A signal wakes a job only if its earlier code has waited for it (rule W16).
     NewSignalWakesNobody = "new-signal-wakes-nobody",

@@ -125,7 +125,7 @@ impl Shard {
         Ok(next.and_then(|(name, _)| Due::of(&slot.record.content, name, is_retry)))
     }
 
-    /// Whether the entity has jobs, and they delay its expiry (rule W30).
+    /// Whether the entity has jobs, and they delay its expiry (rule W27).
     pub(crate) fn has_overdue_jobs(&mut self, hold: &Hold, now: Now) -> Result<bool, Reset> {
         let content = &self.held(hold)?.record.content;
         Ok(content.is_overdue(now.wall_ms) && !content.head().jobs.is_empty())
@@ -237,7 +237,7 @@ impl Shard {
             }
         }
         let mut changes = slot.changes(&hold.key);
-        // Rule W30: scans must not return to it at once. Its next change makes it due again.
+        // Rule W27: scans must not return to it at once. Its next change makes it due again.
         if slot.record.content.is_overdue(now.wall_ms) {
             let has_jobs = !slot.record.content.head().jobs.is_empty();
             let again_ms = has_jobs.then(|| later(now.wall_ms, MAX_BACKOFF));

@@ -210,7 +210,7 @@ impl Content {
             && (!self.head().delays_expiry() || mutated(Mutant::ExpiryErasesJobs))
     }
 
-    /// Whether the time of the expiry has come, but the entity's jobs delay it (rule W30).
+    /// Whether the time of the expiry has come, but the entity's jobs delay it (rule W27).
     pub(crate) fn is_overdue(&self, now_ms: u64) -> bool {
         self.past_expiry_ms(now_ms).is_some() && !self.is_expired(now_ms)
     }

@@ -17,7 +17,7 @@ pub(crate) const UNREAD_MESSAGE: &str = "funk.unread";
 
 /// The map with what outlives the jobs of an entity: unread signals and outcomes.
 pub(crate) const SHARED_MAP: &str = "funk jobs";
-/// The map that an entity has while an import has yet to write rows of its jobs (rule W31).
+/// The map that an entity has while an import has yet to write rows of its jobs (rule W28).
 pub(crate) const IMPORT_MAP: &str = "funk import";
 /// The row of [`SHARED_MAP`] with the names of the jobs that have an outcome, oldest first.
 pub(crate) const ENDED: &str = "ended";
@@ -47,7 +47,7 @@ pub(crate) const KEPT: &str = "kept";
 pub(crate) const RESUMED: &str = "resumed";
 /// Begins the row with the number of a step's error that has ended the job.
 pub(crate) const FINAL: &str = "final/";
-/// The row with the time of the entity's expiry, if the job was started or resumed after that (rule W30).
+/// The row with the time of the entity's expiry, if the job was started or resumed after that (rule W27).
 pub(crate) const OVERDUE: &str = "overdue";
 /// The empty row that says that the handler of a failure has changed something. It is a prefix of the next two.
 pub(crate) const HANDLED: &str = "handler";
@@ -62,7 +62,7 @@ pub(crate) const LEFT: &str = "left/";
 
 /// The reason with which a second start stops a job (rule W14).
 pub(crate) const REPLACED_REASON: &str = "a new start has replaced the job";
-/// The reason with which an expiry stops a job (rule W30).
+/// The reason with which an expiry stops a job (rule W27).
 pub(crate) const EXPIRED_REASON: &str = "the entity has expired";
 
 pub(crate) fn map_of(job: &str) -> String {
@@ -367,7 +367,7 @@ impl Head {
         is_job_map(map) && job_of(map).is_none_or(|job| self.jobs.contains_key(job))
     }
 
-    /// Whether jobs may have a compensation, kept steps or signals, which an expiry must not erase (rule W30).
+    /// Whether jobs may have a compensation, kept steps or signals, which an expiry must not erase (rule W27).
     pub(crate) fn delays_expiry(&self) -> bool {
         let may_have_signals = self.maps.contains_key(SHARED_MAP);
         let mut jobs = self.jobs.keys();

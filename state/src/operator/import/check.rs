@@ -47,7 +47,7 @@ impl KeyPlan {
         self.messages_line.is_some() || (self.has_entity && !self.keeps_messages)
     }
 
-    /// Whether its jobs must not run before its rows are written (rule W31).
+    /// Whether its jobs must not run before its rows are written (rule W28).
     pub(super) fn holds_jobs(&self) -> bool {
         self.has_jobs && self.has_job_rows
     }

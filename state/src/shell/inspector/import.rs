@@ -266,7 +266,7 @@ fn apply(import: Import, mut writer: Writer<'_>) -> Result<(), Error> {
             }
             content.edit_head(|head| *head = new);
             *writer.content = content;
-            // Rule W31: the mark is committed with the jobs, so none runs without its steps.
+            // Rule W28: the mark is committed with the jobs, so none runs without its steps.
             if named.maps.contains_key(IMPORT_MAP) {
                 let mark = State {
                     version: BYTES_VERSION,

@@ -131,7 +131,7 @@ impl Scheduler {
         }
     }
 
-    /// Rule W30: stops the jobs that delay the expiry of an entity. After a rejected commit, a later sweep tries again.
+    /// Rule W27: stops the jobs that delay the expiry of an entity. After a rejected commit, a later sweep tries again.
     pub(super) async fn stop_overdue_jobs(
         &self,
         owned: OwnedShard,
@@ -200,7 +200,7 @@ impl Run<'_> {
         Some(())
     }
 
-    /// The next attempt, unless the entity has lost the job, and whether an import has yet to write its rows (rule W31).
+    /// The next attempt, unless the entity has lost the job, and whether an import has yet to write its rows (rule W28).
     async fn prepare(&self) -> Result<Option<(Attempt, bool)>, Error> {
         let content = self
             .scheduler

@@ -1,4 +1,4 @@
-//! Rules W14, W30 and W31: only a deliberate discard drops a job's kept steps, its compensation or its unread signals.
+//! Rules W14, W27 and W28: only a deliberate discard drops a job's kept steps, its compensation or its unread signals.
 
 use std::io::Cursor;
 use std::ops::Range;
@@ -220,7 +220,7 @@ fn w14_an_entity_whose_jobs_are_all_kept_refuses_a_further_one() {
 }
 
 #[test]
-fn w30_an_expiry_compensates_for_a_job_and_hands_its_signals_back() {
+fn w27_an_expiry_compensates_for_a_job_and_hands_its_signals_back() {
     async fn refund(mut room: Entity<Room>, signal: UnreadSignal) -> Result<(), BoxError> {
         effect(signal.name);
         room.start_job("refund");
@@ -250,7 +250,7 @@ fn w30_an_expiry_compensates_for_a_job_and_hands_its_signals_back() {
 }
 
 #[test]
-fn w30_an_expiry_waits_for_a_kept_job_without_any_work() {
+fn w27_an_expiry_waits_for_a_kept_job_without_any_work() {
     simulate(async {
         let mut tap = Tap::default();
         tap.has_indexes = true;
@@ -271,7 +271,7 @@ fn w30_an_expiry_waits_for_a_kept_job_without_any_work() {
 }
 
 #[test]
-fn w30_an_expiry_waits_for_unread_signals_until_an_operator_discards_them() {
+fn w27_an_expiry_waits_for_unread_signals_until_an_operator_discards_them() {
     simulate(async {
         let world = World::with(without_compensation).await;
         program(reserve_and_wait);
@@ -297,7 +297,7 @@ fn w30_an_expiry_waits_for_unread_signals_until_an_operator_discards_them() {
 }
 
 #[test]
-fn w31_a_job_does_not_run_after_an_import_that_was_interrupted() {
+fn w28_a_job_does_not_run_after_an_import_that_was_interrupted() {
     simulate(async {
         let world = World::with(without_compensation).await;
         program(reserve_and_wait);

@@ -46,7 +46,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Rule W30: an expiry does not stop a job that is started or resumed after its time.
+    /// Rule W27: an expiry does not stop a job that is started or resumed after its time.
     pub(super) fn note_if_overdue(&mut self, job: &str) {
         if let Some(at) = self.content.past_expiry_ms(self.records.node.now_ms())
             && !mutated(Mutant::ExpiryStopsLaterJobs)

@@ -1,4 +1,4 @@
-//! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5, W14 and W30).
+//! Finds the phase of a job, and carries out what the [table of states](crate::engine::jobs::lifecycle) decides (rules W4, W5, W14 and W27).
 
 use super::{Steps, json, text};
 use crate::engine::jobs::lifecycle::{Action, Order, Phase};
@@ -79,7 +79,7 @@ impl Steps<'_> {
         Ok(self.view().version(job, rows).await?.is_some())
     }
 
-    /// Rule W30: stops the jobs that were running when the time of the entity's expiry came.
+    /// Rule W27: stops the jobs that were running when the time of the entity's expiry came.
     pub(crate) async fn stop_overdue_jobs(&mut self) -> Result<(), Error> {
         let content = &self.writer.content;
         let Some(expires_ms) = content.past_expiry_ms(self.writer.records.node.now_ms()) else {
