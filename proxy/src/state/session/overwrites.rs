@@ -47,7 +47,7 @@ impl Reads {
     /// Whether a write of this branch may be based on a read of the job's own code.
     fn is_watched(&self, branch: &Branch, target: Target) -> bool {
         let of_try = branch.as_ref().and_then(|id| self.tries.get(id));
-        self.own.contains_key(&target) && !of_try.is_some_and(|read| read.contains(&target))
+        self.own.contains_key(&target) && of_try.is_none_or(|read| !read.contains(&target))
     }
 }
 

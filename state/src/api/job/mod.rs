@@ -234,7 +234,7 @@ impl<T: EntityState> Job<T> {
 
     async fn update_at<R, F>(
         &self,
-        location: &Location<'_>,
+        location: &'static Location<'static>,
         change: impl FnOnce(Entity<T>) -> F,
     ) -> Result<R, BoxError>
     where

@@ -61,6 +61,8 @@ pub(crate) struct AttemptState {
     first_failure: Option<String>,
     /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
     losers: BTreeSet<String>,
+    /// The steps of all races that have been pending.
+    raced: BTreeSet<String>,
     /// How many waits for events of each name have ended.
     event_counts: BTreeMap<String, u32>,
     /// The version of the job's code, until it is stored (rule W16).
@@ -269,10 +271,9 @@ impl AttemptState {
         self.has_begun_tries() || !self.backoffs.is_empty() || self.wait.is_some()
     }
 
-    /// Whether the step belongs to the pending race.
-    pub(crate) fn is_racing(&self, step: &str) -> bool {
-        self.wait()
-            .is_some_and(|wait| wait.steps().any(|own| own == step))
+    /// Whether a race has started the step. A loser may still ask to begin after the race has ended.
+    pub(crate) fn is_raced(&self, step: &str) -> bool {
+        self.raced.contains(step)
     }
 
     /// Whether the job's next commit must store something that the attempt has only noted.
@@ -306,6 +307,7 @@ impl AttemptState {
             self.wait().is_none_or(|own| own.name == wait.name),
             "W8: an attempt has one wait at a time"
         );
+        self.raced.extend(wait.steps().map(str::to_owned));
         let due_ms = wait.deadline.until_ms;
         self.wait = Some(Pending::new(wait, due_ms));
     }
@@ -475,6 +477,13 @@ mod tests {
         let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
         assert_eq!(unstored, [("b".to_owned(), 0)]);
         assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
+    }
+
+    #[test]
+    fn w26_a_loser_that_begins_after_its_race_still_belongs_to_it() {
+        let mut state = racing();
+        state.end_wait(Some("a"));
+        assert!(state.is_raced("b") && !state.is_raced("c"));
     }
 
     #[test]

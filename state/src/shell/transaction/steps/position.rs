@@ -46,7 +46,7 @@ impl Steps<'_> {
             false => Found::Nothing,
         };
         let found = self.unless_shared(attempt, name, found).await?;
-        if is_nested || attempt.read(|state| state.is_racing(name)) {
+        if is_nested || attempt.read(|state| state.is_raced(name)) {
             attempt.update(|state| state.tracker.visit(name, errors, found));
             return Ok(Verdict::Commit);
         }
