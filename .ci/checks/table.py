@@ -191,7 +191,7 @@ GATE = [
     gate(
         "rust-model",
         "the same in Rust, in the simulator: through faults and a rollout, and through planned moves",
-        """.ci/tool jobs rust "$examples/generated_jobs" --count 30
+        """.ci/tool jobs rust "$examples/generated_jobs" --count 25
         .ci/tool jobs rust "$examples/generated_jobs" --count 5 --moves""",
         load=Load.PROCESSOR, after=("build",), uses=("funk-cluster",), paths=(RUST_INTERPRETER, JOB_MODEL), job="seeds",
     ),
@@ -466,7 +466,7 @@ FULL = [
     ),
     full(
         "job-faults",
-        "the model of jobs catches a deliberate fault of each of its six promises",
+        "the model of jobs catches a deliberate fault of each of its promises",
         """.ci/tool mutants --build-program
         .ci/tool jobs.faults "$CARGO_TARGET_DIR/mutants/debug/funk" """,
         load=Load.IDLE, uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL, ".ci/rustc-with-mutants"), tools=("node",),

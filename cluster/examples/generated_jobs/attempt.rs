@@ -1,8 +1,9 @@
 //! Interprets a program in one attempt of its job.
 
-use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use funk_cluster::node::runtime::Environment;
 use funk_cluster::{BoxError, Entity, GiveUp, Job, StepTimeout, StepTry};
@@ -10,8 +11,9 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::bank::Credit;
 use crate::program::{Action, Call, Method, Operation, Program};
-use crate::world::{Flow, JOB, Node, World};
+use crate::world::{Flow, Node, World};
 
 const DELAY: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,6 +40,20 @@ struct Raised {
     error: BoxError,
 }
 
+impl Raised {
+    /// An error that no step has caused.
+    fn own(error: impl Into<BoxError>) -> Self {
+        Self {
+            name: None,
+            error: error.into(),
+        }
+    }
+
+    fn is_catchable(&self) -> bool {
+        self.name.is_some() && !self.error.is::<GiveUp>()
+    }
+}
+
 /// The winner and its value. `None` is a timeout.
 type Outcome = Option<(String, String)>;
 
@@ -48,7 +64,8 @@ fn describe(error: &BoxError) -> Value {
         false => error.to_string(),
     };
     let is_original = declined.is_some_and(|declined| declined.is_original);
-    json!({ "error": text, "gives_up": error.is::<GiveUp>(), "is_original": is_original })
+    let class = [declined.is_some(), error.is::<io::Error>()];
+    json!({ "error": text, "gives_up": error.is::<GiveUp>(), "is_original": is_original, "class": class })
 }
 
 pub(crate) struct Attempt<const KIND: u8> {
@@ -60,7 +77,8 @@ pub(crate) struct Attempt<const KIND: u8> {
 }
 
 impl<const KIND: u8> Attempt<KIND> {
-    pub(crate) async fn run(job: Job<Flow<KIND>>, is_failure: bool) -> Result<(), BoxError> {
+    pub(crate) async fn run(job: Job<Flow<KIND>>, reason: Option<String>) -> Result<(), BoxError> {
+        let is_failure = reason.is_some();
         let node: Node = job.dependency();
         let mut attempt = Self {
             program: node.program(job.key()),
@@ -74,8 +92,11 @@ impl<const KIND: u8> Attempt<KIND> {
             "start",
             json!({ "release": node.release, "version": version }),
         );
-        if is_failure {
-            attempt.note_begun_steps().await?;
+        if let Some(reason) = reason {
+            attempt.note_begun_steps(reason).await?;
+            if attempt.program.foreign {
+                return Ok(());
+            }
         }
         let name = if is_failure { "open-failure" } else { "open" };
         let open =
@@ -116,13 +137,13 @@ impl<const KIND: u8> Attempt<KIND> {
         entry
     }
 
-    async fn note_begun_steps(&self) -> Result<(), BoxError> {
+    async fn note_begun_steps(&self, reason: String) -> Result<(), BoxError> {
         let run: Option<String> = self.job.result("open").await?;
         let mut ids = json!({});
         for name in &self.program.steps {
             ids[name] = self.job.begun(name).await?.into();
         }
-        self.note("begun", json!({ "run": run, "ids": ids }));
+        self.note("begun", json!({ "reason": reason, "run": run, "ids": ids }));
         Ok(())
     }
 
@@ -130,12 +151,16 @@ impl<const KIND: u8> Attempt<KIND> {
         Box::pin(async move {
             for Operation { json, action } in operations {
                 match action {
-                    Action::GiveUp => {
-                        let error = GiveUp::new("the program gives up").into();
-                        return Err(Raised { name: None, error });
+                    Action::GiveUp => return Err(Raised::own(GiveUp::new("the program gives up"))),
+                    Action::Effect { name, how } => {
+                        self.effect(name, how, json).await.map_err(Raised::own)?
+                    }
+                    Action::Rewrite { name, body } => {
+                        self.block(body).await?;
+                        self.effect(name, "add", json).await.map_err(Raised::own)?;
                     }
                     Action::Catch { body, handler } => match self.block(body).await {
-                        Err(raised) if !raised.error.is::<GiveUp>() => self.block(handler).await?,
+                        Err(raised) if raised.is_catchable() => self.block(handler).await?,
                         result => result?,
                     },
                     Action::Parallel { branches } => {
@@ -153,6 +178,31 @@ impl<const KIND: u8> Attempt<KIND> {
             }
             Ok(())
         })
+    }
+
+    async fn effect(&self, name: &str, how: &str, json: &Value) -> Result<(), BoxError> {
+        let mut fields = json!({ "operation": json });
+        let (key, credit) = (self.job.key(), Credit(format!("{} {name}", self.scope)));
+        if how == "call" {
+            self.note("effect", fields);
+            self.job.ask_ref(key, credit).await?;
+        } else {
+            let change = |mut flow: Entity<Flow<KIND>>| {
+                if how == "add" {
+                    fields["count"] = flow.increment().into();
+                }
+                if how == "send" {
+                    self.note("effect", fields);
+                    flow.send(key, credit);
+                } else {
+                    self.record(&mut flow, "effect", fields);
+                }
+                ready(Ok(()))
+            };
+            self.job.update(change).await?;
+        }
+        self.note("done", json!({ "name": name }));
+        Ok(())
     }
 
     async fn call(&self, call: &Call, json: &Value) -> Result<Outcome, Raised> {
@@ -226,7 +276,7 @@ impl<const KIND: u8> Attempt<KIND> {
     fn restart(&self, flow: &mut Entity<Flow<KIND>>) -> String {
         if self.world.count_run(format!("{:?} restart", flow.key())) == 0 {
             self.record(flow, "restart", json!({}));
-            flow.start_job_with(JOB, self.program.policy());
+            flow.start_job_with(&self.program.variant, self.program.policy());
         }
         "done".to_owned()
     }
@@ -264,6 +314,8 @@ impl<const KIND: u8> Attempt<KIND> {
         match how {
             "return" => Ok(token),
             "give_up" => Err(GiveUp::new(token).into()),
+            "time_out" => Err(io::Error::new(io::ErrorKind::TimedOut, token).into()),
+            "cancel" => Err(io::Error::new(io::ErrorKind::Interrupted, token).into()),
             _ => Err(Box::new(Declined {
                 token,
                 is_original: true,
@@ -284,7 +336,7 @@ impl<const KIND: u8> Attempt<KIND> {
         let change = |mut flow| {
             self.write(&mut flow, token, effect);
             self.note("commit", json!({ "token": token }));
-            std::future::ready(Ok(()))
+            ready(Ok(()))
         };
         self.job.update(change).await?;
         self.note("committed", json!({ "token": token }));

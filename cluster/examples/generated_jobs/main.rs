@@ -6,6 +6,7 @@
 //! with the new events. It ends with its input.
 
 mod attempt;
+mod bank;
 mod orders;
 mod program;
 mod world;
@@ -24,7 +25,7 @@ use serde_json::json;
 
 use attempt::{Attempt, Declined};
 use program::Program;
-use world::{Flow, JOB, Node, World};
+use world::{Flow, Node, World};
 
 /// The simulation advances by one tick at a time until there is an event, and by at most [`MAX_TICKS`] for each line.
 const TICK: Duration = Duration::from_millis(10);
@@ -48,14 +49,20 @@ enum Command {
 }
 
 fn kind<const KIND: u8>(name: &str, release: u32) -> Kind<Flow<KIND>> {
-    Kind::new(name)
-        .job(JOB, |job| Attempt::run(job, false))
-        .job_version(JOB, release)
-        .step_error::<Declined>("declined")
+    let mut kind = Kind::new(name).step_error::<Declined>("declined");
+    for (job, version) in [("work", release), ("threads", release), ("unversioned", 1)] {
+        kind = kind
+            .job(job, |job| Attempt::run(job, None))
+            .job_version(job, version);
+        if name == "unmarked" {
+            kind = kind.without_marks(job);
+        }
+    }
+    kind
 }
 
-async fn compensate<const KIND: u8>(job: Job<Flow<KIND>>, _: String) -> Result<(), BoxError> {
-    Attempt::run(job, true).await
+async fn compensate<const KIND: u8>(job: Job<Flow<KIND>>, reason: String) -> Result<(), BoxError> {
+    Attempt::run(job, Some(reason)).await
 }
 
 fn app(world: &World, release: u32) -> App {
@@ -70,12 +77,11 @@ fn app(world: &World, release: u32) -> App {
         .strict_jobs()
         .on_job_failed(compensate)
         .on_unread(orders::hand_back);
-    let unmarked = kind::<4>("unmarked", release)
-        .without_marks(JOB)
-        .on_job_failed(compensate);
+    let unmarked = kind::<4>("unmarked", release).on_job_failed(compensate);
     let world = world.clone();
     App::new(key::path_segment(1), routes)
         .dependency(Node { world, release })
+        .kind(bank::kind())
         .kind(kind::<0>("plain", release))
         .kind(kind::<1>("strict", release).strict_jobs())
         .kind(compensated)

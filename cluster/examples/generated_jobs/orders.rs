@@ -1,12 +1,16 @@
 //! The orders that an entity gets, and its handler of unread signals.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::http::{Request, StatusCode};
 use funk_cluster::sim::HttpClient;
 use funk_cluster::{BoxError, Entity, Error, Named, UnreadSignal};
 use serde_json::{Value, json};
 
-use crate::world::{Flow, JOB, LEDGER, Node, World};
+use crate::bank::Statement;
+use crate::program::Program;
+use crate::world::{Flow, LEDGER, Node, World};
 
 const MAX_ENTRIES: usize = 1_000;
 
@@ -16,15 +20,20 @@ pub(crate) async fn send(
     world: World,
     kind: String,
     key: String,
-    commands: Vec<String>,
+    mut commands: Vec<String>,
 ) {
-    let request = Request::post(format!("/{kind}/{key}"))
-        .header("content-type", "application/json")
-        .body(json!(commands).to_string())
-        .expect("the path is valid");
     let response = loop {
-        if let Ok(response) = http.send(request.clone()).await {
-            break response;
+        let request = Request::post(format!("/{kind}/{key}"))
+            .header("content-type", "application/json")
+            .body(json!(commands).to_string())
+            .expect("the path is valid");
+        match http.send(request).await {
+            Ok(response) if response.body().contains("is kept") => {
+                world.note(key.as_bytes(), "refused", json!({ "do": commands }));
+                commands.clear();
+            }
+            Ok(response) => break response,
+            Err(_) => {}
         }
     };
     let (status, body) = (response.status(), response.body());
@@ -39,9 +48,8 @@ pub(crate) async fn serve<const KIND: u8>(
     Json(commands): Json<Vec<String>>,
 ) -> Result<Json<Vec<String>>, Error> {
     let node: Node = flow.dependency();
-    let entry = node.world.new_token();
-    let mut fields =
-        json!({ "do": commands, "has_job": flow.has_job(JOB), "release": node.release });
+    let (entry, program) = (node.world.new_token(), node.program(flow.key()));
+    let mut fields = json!({ "do": commands, "has_job": flow.has_job(&program.variant), "release": node.release });
     let entries = LEDGER.read(&flow, 0, MAX_ENTRIES).await?;
     let mut ledger = Vec::from_iter(entries.into_iter().map(|entry| entry.value));
     if !commands.is_empty() {
@@ -49,9 +57,13 @@ pub(crate) async fn serve<const KIND: u8>(
     }
     let mut replies = Vec::new();
     for (index, command) in commands.iter().enumerate() {
-        replies.push(obey(&mut flow, &node, command, format!("{entry}.{index}")).await?);
+        replies.push(obey(&mut flow, &program, command, format!("{entry}.{index}")).await?);
     }
     fields["replies"] = replies.into();
+    fields["credits"] = match program.has_bank {
+        true => flow.ask_ref(flow.key(), Statement).await.ok().into(),
+        false => json!([]),
+    };
     ledger.push(entry.clone());
     node.world.record(&mut flow, "order", entry, fields);
     Ok(Json(ledger))
@@ -59,21 +71,23 @@ pub(crate) async fn serve<const KIND: u8>(
 
 async fn obey<const KIND: u8>(
     flow: &mut Entity<Flow<KIND>>,
-    node: &Node,
+    program: &Program,
     command: &str,
     value: String,
 ) -> Result<Value, Error> {
-    let policy = node.program(flow.key()).policy();
+    let (job, policy) = (&*program.variant, program.policy());
     match command.split_once(' ').unwrap_or((command, "")) {
-        ("start", _) => flow.start_job_with(JOB, policy),
-        ("ensure", _) => flow.ensure_job_with(JOB, policy),
-        ("abort", _) => _ = flow.abort_job(JOB, "an order has aborted it").await?,
-        ("cancel", _) => _ = flow.cancel_job(JOB),
-        ("signal", name) => return Ok(bool::from(flow.signal_job(JOB, name, &value).await?).into()),
-        ("event", name) => return Ok(bool::from(flow.send_event(JOB, name, &value).await?).into()),
-        ("resume", _) => return Ok(flow.resume_job(JOB).await?.into()),
+        ("start", _) => flow.start_job_with(job, policy),
+        ("ensure", _) => flow.ensure_job_with(job, policy),
+        ("abort", _) => _ = flow.abort_job(job, "an order has aborted it").await?,
+        ("cancel", _) => _ = flow.cancel_job(job),
+        ("expire", _) => flow.expire_after(Duration::ZERO),
+        ("persist", _) => flow.cancel_expiry(),
+        ("signal", name) => return Ok(bool::from(flow.signal_job(job, name, &value).await?).into()),
+        ("event", name) => return Ok(bool::from(flow.send_event(job, name, &value).await?).into()),
+        ("resume", _) => return Ok(flow.resume_job(job).await?.into()),
         ("take", _) => {
-            let taken = flow.take_unread_signals(JOB).await?;
+            let taken = flow.take_unread_signals(job).await?;
             return taken.iter().map(Named::value::<Value>).collect();
         }
         _ => panic!("there is no command {command:?}"),

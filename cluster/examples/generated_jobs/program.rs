@@ -15,6 +15,11 @@ pub(crate) struct Program {
     pub(crate) job: Vec<Operation>,
     pub(crate) failed: Vec<Operation>,
     pub(crate) keeps: bool,
+    pub(crate) foreign: bool,
+    /// The name of the job.
+    pub(crate) variant: String,
+    /// Whether the job calls its bank, or sends messages to it.
+    pub(crate) has_bank: bool,
     /// The names of the job's steps.
     pub(crate) steps: Vec<String>,
 }
@@ -22,7 +27,7 @@ pub(crate) struct Program {
 #[derive(Deserialize)]
 #[serde(try_from = "Value")]
 pub(crate) struct Operation {
-    /// For the event `call`.
+    /// For the events `call` and `effect`.
     pub(crate) json: Value,
     pub(crate) action: Action,
 }
@@ -37,6 +42,14 @@ pub(crate) enum Action {
     },
     Parallel {
         branches: Vec<Vec<Operation>>,
+    },
+    Effect {
+        name: String,
+        how: String,
+    },
+    Rewrite {
+        name: String,
+        body: Vec<Operation>,
     },
     #[serde(untagged)]
     Call(Box<Call>),

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use crate::program::Program;
 
-pub(crate) const JOB: &str = "work";
 pub(crate) const LEDGER: Log<String> = Log::new("ledger");
 
 /// The counter of an entity. Each kind needs a type of its own.

@@ -20,7 +20,7 @@ from .generator import generate
 from .history import Violation
 from .pinned import PINNED, read_pinned
 from .proxies import Faults, Proxies, software, started
-from .scenario import Json
+from .scenario import Json, Released
 from .shrinker import shrink
 from .simulator import Simulator
 
@@ -36,7 +36,7 @@ class Runner:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
         patience = options.patience or (SIMULATED_PATIENCE if options.language == "rust" else 2 * TIMEOUT)
-        self.rules = Rules(patience)
+        self.rules = Rules(patience, Released(owner=bool(options.upgrade_from), sdk=bool(options.upgrade_from or options.released_sdk)))
         if options.language != "rust":
             self.second = software(options.program, options.language, LAST_RELEASE if options.released_sdk else None)
             self.first = software(options.upgrade_from, options.language, LAST_RELEASE) if options.upgrade_from else self.second
@@ -49,9 +49,8 @@ class Runner:
             yield seeds.start, pinned
             pinned = {}
         size = SIMULATED_BATCH if is_simulated else BATCH
-        must_deploy = bool(self.options.upgrade_from)
         for first in seeds[::size]:
-            yield first, pinned | {f"seed {seed}": generate(seed, must_deploy) for seed in range(first, min(first + size, seeds.stop))}
+            yield first, pinned | {f"seed {seed}": generate(seed, self.rules.released) for seed in range(first, min(first + size, seeds.stop))}
             pinned = {}
 
     def run(self, scenarios: list[Json], seed: int, rules: Rules) -> list[Play]:

@@ -7,13 +7,14 @@ import itertools
 import json
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
+from .effects import Effect, Effects
 from .history import History, Violation, require
 from .lifecycle import Lifecycle, Phase, State
 from .limits import excesses, in_use, uses
-from .scenario import DEPLOY, Json, limited_steps, programs
+from .scenario import DEPLOY, KINDS, Json, Released, limited_steps, programs
 from .steps import Steps
 
 # So many scenarios play at once. Those that wait for the others do not count.
@@ -25,6 +26,8 @@ MAX_EVENTS = 600
 PRINTED_EVENTS = 150
 # In seconds: how long a try under a limit is held at most. Its job may wait for the deployment, and that for the jobs in the queue.
 MAX_LIMITED_HOLD = 0.5
+# An operator cancels the waiting jobs of this kind at the end. Those of the others stay for an expiry or a `cancel`.
+OPERATED_KIND = "compensated"
 POSITIONS = itertools.count()
 
 
@@ -40,7 +43,10 @@ class Target(Protocol):
     def load(self, key: str, programs: list[Json]) -> None: ...
 
     def send(self, key: str, kind: str, commands: list[str]) -> None:
-        """Sends an order until it is committed. An event of the type `reply` then has the ledger."""
+        """Sends an order until it is committed. An event of the type `reply` then has the ledger.
+
+        If the order is refused for a kept job, an event says so, and an order without commands takes its place.
+        """
 
     def release(self, token: str) -> None:
         """Lets a held try continue."""
@@ -59,6 +65,9 @@ class Target(Protocol):
     def listed(self) -> dict[str, set[str]] | None:
         """The keys that an operator finds in the states `failed` and `unread`, if the target has that command."""
 
+    def cancel_waiting_jobs(self, kind: str) -> None:
+        """Runs an operator's plain `cancel`, if the target has that command."""
+
     def limits(self) -> list[Json] | None:
         """The `name` of each limit, and how many steps are `running` and `waiting`. None means that the caller must poll, and ask again."""
 
@@ -66,6 +75,7 @@ class Target(Protocol):
 @dataclass(frozen=True)
 class Rules:
     patience: float
+    released: Released = field(default_factory=Released)
 
 
 class Play:
@@ -76,6 +86,8 @@ class Play:
         self.events, self.ledger, self.held = list[Json](), list[str](), list[str]()
         self.has_reply, self.active_at = False, 0.0
         self.resting = list[State]()
+        self.missing_credits = list[Effect]()
+        self.stopped_scopes = set[str | None]()
         self.violation: Violation | None = None
         self.has_deploy = any(order["do"] == DEPLOY for order in scenario["world"])
         self.awaits_deploy = False
@@ -100,14 +112,24 @@ class Play:
             self.held.remove(token)
             self.target.release(token)
 
-    def send(self, commands: list[str]) -> Iterator[None]:
+    def send_unchecked(self, commands: list[str]) -> Iterator[None]:
         self.has_reply = False
         self.target.send(self.key, self.scenario["kind"], commands)
         while not self.has_reply:
             yield
+
+    def send(self, commands: list[str]) -> Iterator[None]:
+        earlier, released = self.ledger, self.rules.released
+        yield from self.send_unchecked(commands)
+        require(self.ledger[: len(earlier)] == earlier, "obligation", "the entity was erased")
         history = History(self.events, self.ledger)
-        Steps(self.scenario, history).check(self.target.is_undisturbed)
-        self.resting = Lifecycle(self.scenario, history).resting_states()
+        Steps(self.scenario, history, released).check(self.target.is_undisturbed)
+        effects = Effects(self.scenario, history, released)
+        effects.check()
+        self.stopped_scopes = effects.stopped_scopes()
+        resting = Lifecycle(self.scenario, history, released).resting_states(self.stopped_scopes)
+        self.missing_credits = effects.missing_credits()
+        self.resting = [] if self.missing_credits else resting
 
     def await_trigger(self, when: int | str | None = None) -> Iterator[None]:
         """Returns at the trigger of an order, or when the job is at rest."""
@@ -126,6 +148,7 @@ class Play:
                 yield from self.send([])
                 asked_at = target.now()
                 is_stuck = is_overdue and self.active_at < now and not self.resting
+                require(not (is_stuck and self.missing_credits), "once", f"these messages or calls are lost: {self.missing_credits}")
                 require(not is_stuck, "progress", f"the job is not at rest, and has done nothing for {self.rules.patience:g} s without faults")
             else:
                 yield
@@ -141,7 +164,11 @@ class Play:
             while not self.target.is_deployed():
                 yield
             self.awaits_deploy = self.has_deploy = False
+            self.observe({"type": "upgraded"})
         yield from self.await_trigger()
+        # Such a job is retried without end.
+        if self.stopped_scopes:
+            yield from self.send(["cancel"])
 
     def check_listing(self, listed: dict[str, set[str]]) -> None:
         if self.resting and not any(state.has_job for state in self.resting):
@@ -149,11 +176,34 @@ class Play:
             require(any(is_failed == (state.phase is Phase.KEPT) for state in self.resting), "obligation", f"listed as failed: {is_failed}")
             require(any(is_unread == bool(state.left) for state in self.resting), "conservation", f"listed as unread: {is_unread}")
 
+    def expire_running_job(self) -> Iterator[None]:
+        """The expiry erases the ledger in the end, so the model judges nothing after it."""
+        count, ledger, deadline = len(self.events), self.ledger, self.target.now() + self.rules.patience
+        yield from self.send_unchecked(["expire"])
+        while not any(event["type"] == "begun" for event in self.events[count:]):
+            require(self.target.now() < deadline, "obligation", "the entity has expired, but the handler of the job's failure has not run")
+            yield
+        yield from self.send_unchecked(["cancel"])
+        self.events, self.ledger = self.events[:count], ledger
+
     def wind_up(self, listed: dict[str, set[str]] | None) -> Iterator[None]:
         """Shows whether the job was kept, and where each signal is."""
         if listed is not None:
             self.check_listing(listed)
-        for commands in (["resume"], ["cancel"], ["take"]):
+        # The operator may have cancelled the job.
+        if listed is not None and self.scenario["kind"] == OPERATED_KIND and any(state.has_job for state in self.resting):
+            yield from self.send([])
+            yield from self.await_trigger()
+        if self.scenario.get("expires"):
+            kind = KINDS[self.scenario["kind"]]
+            if kind.handles_failures and all(state.phase is Phase.RUNNING and state.run for state in self.resting):
+                yield from self.expire_running_job()
+                return
+            if all(state.phase is Phase.KEPT or (state.phase is Phase.ABSENT and state.left) for state in self.resting) and not kind.handles_unread:
+                yield from self.send(["expire"])
+                yield from self.send(["persist"])
+        has_ended = all(state.phase is Phase.ABSENT for state in self.resting)
+        for commands in [["resume", "take"]] if has_ended else [["resume"], ["cancel"], ["take"]]:
             yield from self.send(commands)
             yield from self.await_trigger()
 
@@ -226,6 +276,10 @@ def play_all(target: Target, scenarios: list[Json], rules: Rules) -> list[Play]:
     _run(target, plays, {ordered[0]: _await_calm(target)})
     _check_places(target, plays, rules, has_jobs=True)
     listed = target.listed()
+    if listed is not None:
+        for play in (play for play in ordered if play.scenario["kind"] == OPERATED_KIND):
+            play.observe({"type": "operator"})
+        target.cancel_waiting_jobs(OPERATED_KIND)
     _run(target, plays, {play: play.wind_up(listed) for play in ordered if not play.violation})
     _check_limits(target, plays)
     _check_places(target, plays, rules, has_jobs=False)

@@ -5,13 +5,15 @@ import random
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, comes_to_rest, may_hang_for_ever, operations
+from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, Released, comes_to_rest, may_hang_for_ever, operations
 
 T = TypeVar("T")
 
 SIGNALS, EVENTS = ("a", "b", "c"), ("x", "y")
 # The handler of a failure shares the job's waits, so it has other names.
 HANDLER_SIGNALS, HANDLER_EVENTS = ("u",), ("z",)
+# No other wait takes these, so that an edit does not shift the events of others.
+EDITED_SIGNAL, EDITED_EVENT = "d", "post"
 # In seconds. The effect `delay` lies between them.
 TIMEOUTS = (0.05, 0.3)
 # Steps without a key share one. The last key needs encoding in a URL.
@@ -19,13 +21,17 @@ KEYS = (None, "a", "ä &/")
 
 
 class Generator:
-    def __init__(self, seed: int, must_deploy: bool) -> None:
-        self.random = random.Random(seed)
+    def __init__(self, seed: int, released: Released) -> None:
+        self.random, self.released = random.Random(seed), released
         self.numbers = itertools.count(1)
         self.signals: tuple[str, ...] = SIGNALS
         self.events: tuple[str, ...] = EVENTS
         self.awaited = set[str]()
-        self.has_deploy = must_deploy or self.chance(0.3)
+        self.has_deploy = released.owner or self.chance(0.35)
+        self.is_unversioned = self.has_deploy and not released.owner and self.chance(0.35)
+        # A job that reads its entity and commits continues from saved progress (W23), so a program does only one of the two.
+        self.effects = {"write": 2, "send": 2, "call": 1.5, self.pick({"add": 2, "commit": 1}): 2}
+        self.is_in_branch = False
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share
@@ -56,9 +62,44 @@ class Generator:
         if "attempts" in options and self.chance(0.3):
             options["retry"] = self.random.randint(1, 3)
         hangs = 4 if is_in_race or "timeout" in options else 0
-        ends = [self.pick({"throw": 6, "hang": hangs, "give_up": 0.5}) for _ in range(self.random.randint(1, 3) * self.chance(failing))]
+        native = int(not self.released.sdk)
+        ends = [self.pick({"throw": 4, "time_out": native, "cancel": native, "hang": hangs, "give_up": 0.5}) for _ in range(self.random.randint(1, 3) * self.chance(failing))]
         ends += ["return"] * (not ends or self.chance(0.8))
         return {"op": "step", "name": self.name("s"), "tries": [self.plan(end) for end in ends], **options}
+
+    def unawaited_step(self) -> Json:
+        ends = ["throw"] * self.pick({0: 1, 1: 2, 2: 1}) + ["return"]
+        options = {"attempts": self.random.randint(1, 3)} if self.chance(0.3) else {}
+        return {"op": "step", "name": self.name("s"), "tries": [self.pick({"": 2, "delay ": 1, "write ": 1}) + end for end in ends], "unawaited": True, **options}
+
+    def rewrite(self, depth: int, may_wait: bool) -> Json:
+        # Without a slow step, hardly any order would come between the read and the write.
+        first = {"op": "step", "name": self.name("s"), "tries": ["hold return"]} if self.chance(0.6) else self.step()
+        return {"op": "rewrite", "name": self.name("e"), "body": [first, *(self.block(2, depth - 1, False, may_wait) if self.chance(0.5) else [])]}
+
+    def parallel(self, depth: int, may_wait: bool) -> Json:
+        was_in_branch, self.is_in_branch = self.is_in_branch, True
+        # A job has one wait at a time.
+        branches = [self.block(2, depth - 1, False, may_wait and not index) for index in range(self.random.randint(2, 3))]
+        self.is_in_branch = was_in_branch
+        return {"op": "parallel", "branches": branches, **({"group": True} if self.chance(0.5) else {})}
+
+    def edited(self, first: Json, second: Json) -> Block:
+        label = self.name("d")
+        return [first | {"only": 1, "edit": label}, second | {"only": 2, "edit": label}]
+
+    def edit(self) -> Block:
+        """Operations that release 2 changes, and a wait in which the job can meet that release."""
+        block: Block = []
+        sort, is_reversed = self.pick({"rename": 3 * self.is_unversioned, "event": 2, "wait": 1}), self.chance(0.3)
+        if sort == "rename":
+            step = self.step(failing=0.1)
+            block += self.edited(step, step | {"name": f"{step['name']}-renamed"})
+        for _ in range({"rename": 0, "event": self.random.randint(2, 3), "wait": 1}[sort]):
+            source, name = ("events", EDITED_EVENT) if sort == "event" else ("signals", EDITED_SIGNAL)
+            waits: Block = [{"op": sort, "name": name}, {"op": "race", "name": self.name("r"), "signals": [], "events": [], "steps": [], source: [name]}]
+            block += [*self.edited(*waits[:: -1 if is_reversed else 1]), self.step(failing=0.1)]
+        return [*block, {"op": "event", "name": self.random.choice(EVENTS)}]
 
     def race(self) -> Json:
         count = self.pick({0: 4, 1: 4, 2: 2})
@@ -89,13 +130,25 @@ class Generator:
 
     def operation(self, depth: int, is_alone: bool, may_wait: bool) -> Block:
         weights = {"step": 6, "update": 1.5, "give_up": 0.3}
+        # Branches share the job's one transaction, so they change the entity only in steps (W23).
+        weights |= {} if self.is_in_branch else {"effect": 4}
+        # W26 does not check a job that has branches.
+        may_branch = not self.is_unversioned
         weights |= {"sleep": 1.5, "wait": 2, "event": 2.5, "race": 3} if may_wait else {}
-        weights |= {"catch": 2.5, "parallel": 1.5} if depth else {}
-        weights |= {"restart": 0.5} if is_alone else {}
+        weights |= {"catch": 2.5, "parallel": 1.5 * may_branch} if depth else {}
+        weights |= {"restart": 0.5, "unawaited": 0.8 * (may_branch and not self.released.sdk)} if is_alone else {}
+        weights |= {"rewrite": 1.5} if depth and "add" in self.effects and not self.released.owner and is_alone else {}
         operation: Json
         match sort := self.pick(weights):
             case "step":
                 operation = self.step()
+            case "unawaited":
+                operation = self.unawaited_step()
+            case "effect":
+                # A further read would show the job the changes that a `rewrite` must not miss.
+                operation = {"op": sort, "name": self.name("e"), "how": self.pick(self.effects | ({} if is_alone else {"add": 0}))}
+            case "rewrite":
+                operation = self.rewrite(depth, may_wait)
             case "update":
                 operation = {"op": sort, "name": self.name("s"), "tries": ["add throw"] * self.chance(0.25) + ["add return"]}
             case "restart":
@@ -107,8 +160,7 @@ class Generator:
             case "catch":
                 operation = self.catch(depth, is_alone, may_wait)
             case "parallel":
-                # A job has one wait at a time.
-                operation = {"op": sort, "branches": [self.block(2, depth - 1, False, may_wait and not index) for index in range(self.random.randint(2, 3))]}
+                operation = self.parallel(depth, may_wait)
             case _:
                 return self.wait(sort, depth, is_alone)
         return [operation | {"only": self.random.randint(1, 2)} if self.has_deploy and self.chance(0.15) else operation]
@@ -123,6 +175,7 @@ class Generator:
         signal, event = f"signal {self.random.choice([*signals * 3, *SIGNALS])}", f"event {self.random.choice([*events * 3, *EVENTS])}"
         weights: dict[tuple[str, ...], float] = {(signal,): 6, (event,): 3, (signal, event): 1, ("abort",): 2, ("cancel",): 0.4, ("take",): 0.4}
         weights |= {("ensure", event): 3, ("start",): 1.5, ("ensure",): 0.5, ("abort", "start"): 0.7, ("start", signal): 0.7, ("resume",): 1.5}
+        weights |= {("cancel", "start"): 0.4}
         commands = self.pick(weights)
         return {"do": list(commands), **self.when()}
 
@@ -132,7 +185,7 @@ class Generator:
 
     def add_limits(self, block: Block) -> None:
         # A step that occurs twice in a program is one object.
-        steps = {each["name"]: each for each in operations(block) if each["op"] == "step"}
+        steps = {each["name"]: each for each in operations(block) if each["op"] == "step" and "unawaited" not in each}
         hanging = {step["name"] for race in operations(block) for step in race.get("steps", []) if may_hang_for_ever(step, race)}
         share = self.pick({0: 1, 0.5: 2, 1: 1})
         for name in self.some(tuple(steps), share):
@@ -154,19 +207,34 @@ class Generator:
                 scenario["job"].insert(self.random.randint(0, len(scenario["job"])), {field: step[field] for field in ("op", "name", "tries")})
         if self.chance(0.2):
             scenario["attempts"] = self.random.randint(1, 3)
+        if self.is_unversioned or self.chance(0.3):
+            scenario["variant"] = "unversioned" if self.is_unversioned else "threads"
+        has_edit = self.has_deploy and not self.released.owner and self.chance(0.8 if self.is_unversioned else 0.3)
+        if has_edit:
+            # Near the beginning, so that most jobs reach it.
+            position = self.random.randint(0, 1) * ("only" not in scenario["job"][0])
+            scenario["job"][position:position] = self.edit()
+        if not self.released.owner and self.chance(0.15):
+            scenario["expires"] = True
         if KINDS[scenario["kind"]].handles_failures:
             self.signals, self.events = HANDLER_SIGNALS, HANDLER_EVENTS
             scenario["failed"] = self.block(2, 1)
             if self.chance(0.4):
                 scenario["keeps"] = True
+            elif self.chance(0.25):
+                scenario |= {"failed": [], "foreign": True}
         count = self.random.randint(1, 6)
         before = self.random.randint(0, count - 1)
         orders = [self.order(scenario) for _ in range(count)]
-        orders[before:before] = [{"do": DEPLOY, **self.when()}] * self.has_deploy
+        deploy = [{"do": DEPLOY, **self.when()}] * self.has_deploy
+        if has_edit:
+            feed = {"do": [f"event {EDITED_EVENT}", f"signal {EDITED_SIGNAL}"]}
+            before, deploy = before // 2, [*[feed] * self.random.randint(1, 2), *deploy, feed, {"do": [f"event {name}" for name in EVENTS]}]
+        orders[before:before] = deploy
         self.add_limits(scenario["job"] + scenario.get("failed", []))
         return scenario | {"world": [{"do": ["start"]}, *orders]}
 
 
-def generate(seed: int, must_deploy: bool = False) -> Json:
-    candidates = (Generator(seed << 16 | draw, must_deploy).scenario() for draw in itertools.count())
+def generate(seed: int, released: Released) -> Json:
+    candidates = (Generator(seed << 16 | draw, released).scenario() for draw in itertools.count())
     return next(filter(comes_to_rest, candidates))

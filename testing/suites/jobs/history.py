@@ -3,10 +3,14 @@
 Each event has a `type`. Those of a job also have the token of their `attempt`.
 The `position` orders the events of all keys, and the `time` is in seconds.
 
-  order      a transaction has run the commands in `do`, with these `replies`. `has_job` is from before them
+  order      a transaction has run the commands in `do`, with these `replies`. `has_job` is from before them.
+             `credits` lists the scope and name of each message and call that has taken effect, or is null if the bank has not replied
+  refused    the transaction of the commands in `do` has failed, because it would have replaced a kept job
+  operator   an operator cancels the job if it waits, at some time before the next order
+  upgraded   no node runs the last release any more
   unread     the handler of unread signals has got `value`
   start      an attempt has begun, with the `release` of its code and the job's `version`
-  begun      the handler of a failure has read the token of the failed `run`, and the `ids` of its steps
+  begun      the handler of a failure has got the `reason`, and has read the token of the failed `run` and the `ids` of its steps
   open       the first `update_once` of the job or, with `is_failure`, of that handler. Its entry is the token of a *scope*
   scope      that update has returned `scope`
   call       the job has called `operation`
@@ -14,9 +18,11 @@ The `position` orders the events of all keys, and the `time` is in seconds.
   write      the try `token` has appended an entry, after reading `count` if it has that. `commit` and `committed` enclose a commit
   hold       the try `token` waits for the driver
   end        the try `token` has reached its last word, `how`
+  effect     the job has run the `operation` outside any step, after reading `count` if it has that
+  done       the effect `name` has been committed by itself, as a call is
   restart    an update has started the job anew
-  outcome    the operation `name` has yielded `value` and `winner`, or `error`
-  raise      the attempt has ended with the error of the operation `name`, or it `gives_up`
+  outcome    the operation `name` has yielded `value` and `winner`, or an `error` of some `class`
+  raise      the attempt has ended with the error of the operation `name`, or it `gives_up`. A group has one event for each member
   return     the handler has returned
 
 An event with `entry` has appended that token to the ledger in its transaction. So the ledger shows which of them were committed, and in which order.
@@ -25,7 +31,7 @@ An event with `entry` has appended that token to the ledger in its transaction. 
 from collections import Counter
 from dataclasses import dataclass, field
 
-from .scenario import Json
+from .scenario import THROWS, Json, Released
 
 
 class Violation(Exception):
@@ -82,7 +88,8 @@ class Try:
 
     @property
     def how(self) -> str | None:
-        return next((event["how"] for event in self.events if event["type"] == "end"), None)
+        how = next((event["how"] for event in self.events if event["type"] == "end"), None)
+        return "throw" if how in THROWS else how
 
     @property
     def has_read(self) -> bool:
@@ -137,6 +144,10 @@ class History:
 
     def of_type(self, sort: str) -> list[Json]:
         return [event for event in self.events if event["type"] == sort]
+
+    def upgraded_at(self, released: Released) -> int:
+        """The position from which the owner has today's rules."""
+        return next((event["at"] for event in self.of_type("upgraded")), len(self.events)) if released.owner else 0
 
     def in_commit_order(self) -> list[Json]:
         """The events without those that were not committed. A committed one is moved behind its predecessor in the ledger."""

@@ -10,7 +10,10 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from .history import Call, History, Violation
-from .scenario import KINDS, WAITS, Json
+from .scenario import KINDS, WAITS, Json, Released
+
+# The events that concern this model, apart from those of waits.
+TYPES = ("order", "refused", "operator", "upgraded", "unread", "open", "restart", "write", "effect", "raise", "return")
 
 
 class Phase(enum.Enum):
@@ -18,6 +21,15 @@ class Phase(enum.Enum):
     RUNNING = "running"
     COMPENSATING = "compensating"
     KEPT = "kept"
+
+
+class Table(NamedTuple):
+    """What the table of states depends on."""
+
+    # The answers that are possible to whether a start has a running job compensated.
+    compensates: set[bool]
+    # Whether the last release may own the entity. It lets a start discard a kept job.
+    is_old: bool
 
 
 class Signal(NamedTuple):
@@ -48,6 +60,8 @@ class State:
     run: str | None = None
     failure: str | None = None
     is_exhausted: bool = False
+    # Whether a start has made the job fail.
+    is_replaced: bool = False
     mailbox: Mailbox = ()
     successor: Mailbox | None = None
     # The events for which a wait has timed out, and the values of those that then came together with `ensure`.
@@ -69,7 +83,7 @@ class State:
         return self.phase in (Phase.RUNNING, Phase.COMPENSATING)
 
     def enter(self, phase: Phase) -> "State":
-        return replace(self, phase=phase, failure=None, pending=frozenset(), endings=frozenset())
+        return replace(self, phase=phase, failure=None, is_replaced=False, pending=frozenset(), endings=frozenset())
 
     def leave(self, signals: Iterable[Signal] | None) -> "State":
         return replace(self, left=self.left | {signal.value for signal in signals or ()})
@@ -135,7 +149,7 @@ def _send(state: State, signal: Signal, is_event: bool, is_ensured: bool) -> Ite
     yield state, False
 
 
-def _obey(state: State, command: str, value: str, is_ensured: bool) -> Iterator[tuple[State, object]]:
+def _obey(state: State, command: str, value: str, is_ensured: bool, table: Table) -> Iterator[tuple[State, object]]:
     """The table of states. Yields each state that can follow, with the command's reply."""
     verb, _, name = command.partition(" ")
     match verb, state.phase:
@@ -147,8 +161,21 @@ def _obey(state: State, command: str, value: str, is_ensured: bool) -> Iterator[
             yield replace(state, successor=state.successor or ()), None
         case "ensure", Phase.RUNNING:
             yield state, None
+        case "start", Phase.RUNNING:
+            if True in table.compensates:
+                yield replace(state.enter(Phase.COMPENSATING), is_exhausted=False, is_replaced=True, successor=()), None
+            # A job that has stored nothing owes nothing.
+            if False in table.compensates or state.run is None:
+                yield state.anew(Phase.RUNNING), None
+        case "start" | "ensure", Phase.KEPT:
+            if verb == "ensure":
+                yield state, None
+            if table.is_old:
+                yield state.anew(Phase.RUNNING), None
         case "start" | "ensure", _:
             yield state.anew(Phase.RUNNING), None
+        case "expire" | "persist", _:
+            yield state, None
         case "abort", Phase.RUNNING:
             yield replace(state.enter(Phase.COMPENSATING), is_exhausted=False), None
         case "abort", _:
@@ -168,18 +195,27 @@ def _obey(state: State, command: str, value: str, is_ensured: bool) -> Iterator[
 
 
 class Lifecycle:
-    def __init__(self, scenario: Json, history: History) -> None:
+    def __init__(self, scenario: Json, history: History, released: Released) -> None:
         self.scenario, self.kind, self.history = scenario, KINDS[scenario["kind"]], history
+        self.compensates = self.kind.handles_failures and not scenario.get("foreign")
+        # Only today's SDKs tell the owner that their kind has a handler.
+        self.table = Table({self.kind.handles_failures, self.kind.handles_failures and not released.sdk}, released.owner)
+        self.is_operated = False
         self.states = {State()}
         for event in history.in_commit_order():
-            if event["type"] in ("order", "unread", "open", "restart", "write", "raise", "return") or self._is_of_wait(event):
+            if event["type"] in TYPES or self._is_of_wait(event) or self._is_unawaited(event):
                 before = self._closure()
+                self.is_operated = event["type"] == "operator" or (self.is_operated and event["type"] != "order")
+                self.table = self.table._replace(is_old=self.table.is_old and event["type"] != "upgraded")
                 self.states = {after for state in before for after in self._apply(state, event)}
                 if not self.states:
                     raise Violation(self._rule(event, before), f"event {event['at']} is impossible in these states: {sorted({*map(str, before)})}")
 
     def _is_of_wait(self, event: Json) -> bool:
         return event["type"] in ("call", "outcome") and self.history.call_at[event["at"]].operation["op"] in WAITS
+
+    def _is_unawaited(self, event: Json) -> bool:
+        return event["type"] == "call" and bool(event["operation"].get("unawaited"))
 
     def _rule(self, event: Json, states: set[State]) -> str:
         if event["type"] in ("call", "outcome"):
@@ -200,10 +236,10 @@ class Lifecycle:
         """The commits that can happen without an event."""
         for call in state.pending:
             yield from _decide(state, call)
-        if "return" in state.endings or (state.phase is Phase.COMPENSATING and not self.kind.handles_failures):
+        if "return" in state.endings or (state.phase is Phase.COMPENSATING and not self.compensates):
             yield from self._end(state)
         if state.phase is Phase.RUNNING:
-            if "give up" in state.endings:
+            if "give up" in state.endings or self.is_operated:
                 yield replace(state.enter(Phase.COMPENSATING), is_exhausted=False)
             # A crash uses up an attempt too, and leaves no event.
             if "exhaust" in state.endings or "attempts" in self.scenario:
@@ -213,15 +249,22 @@ class Lifecycle:
         if state.phase is Phase.RUNNING:
             is_wanted = any(signal.value in state.late for signal in state.mailbox)
             yield state.anew(Phase.RUNNING, state.mailbox) if is_wanted else state.anew(Phase.ABSENT)
-        elif state.successor is not None:
-            yield state.anew(Phase.RUNNING, state.successor)
-        else:
-            is_kept = self.scenario.get("keeps") if self.kind.handles_failures else state.is_exhausted
-            yield state.enter(Phase.KEPT) if is_kept else state.anew(Phase.ABSENT)
+            return
+        is_kept = not state.is_replaced and (self.scenario.get("keeps") if self.compensates else state.is_exhausted)
+        if is_kept:
+            yield replace(state.leave(state.successor).enter(Phase.KEPT), successor=None)
+        if not is_kept or (self.table.is_old and (state.successor is not None or self.scenario.get("foreign"))):
+            yield state.anew(Phase.ABSENT) if state.successor is None else state.anew(Phase.RUNNING, state.successor)
 
     def _apply(self, state: State, event: Json) -> Iterator[State]:
         if event["type"] == "order":
             yield from self._order(state, event)
+        elif event["type"] in ("operator", "upgraded"):
+            yield state
+        # What the transaction has seen may not have been durable, so this rules out no state.
+        elif event["type"] == "refused":
+            if any(each.phase is Phase.KEPT for each in self._closure()):
+                yield state
         elif event["type"] == "unread":
             if event["value"] in state.left:
                 yield replace(state, left=state.left - {event["value"]})
@@ -239,7 +282,7 @@ class Lifecycle:
     def _order(self, state: State, event: Json) -> set[State]:
         states = {state} if state.has_job == event["has_job"] else set()
         for index, (command, reply) in enumerate(zip(event["do"], event["replies"], strict=True)):
-            outcomes = (outcome for each in states for outcome in _obey(each, command, f"{event['entry']}.{index}", "ensure" in event["do"][:index]))
+            outcomes = (outcome for each in states for outcome in _obey(each, command, f"{event['entry']}.{index}", "ensure" in event["do"][:index], self.table))
             states = {after for after, expected in outcomes if expected == (sorted(reply) if command == "take" else reply)}
         # W16: the first unread signal of a name wakes the job, so the waits of older code no longer explain why it rests.
         if state.phase is Phase.RUNNING:
@@ -257,6 +300,9 @@ class Lifecycle:
     def _act(self, state: State, event: Json) -> Iterator[State]:
         """Applies an event of the current scope."""
         match event["type"]:
+            # No event shows that the error of such a step has ended the attempt.
+            case "call" if self._is_unawaited(event):
+                yield replace(state, endings=state.endings | {"exhaust"}) if "attempts" in event["operation"] else state
             case "call":
                 yield replace(state, pending=state.pending | {self.history.call_at[event["at"]]})
             case "restart":
@@ -278,9 +324,9 @@ class Lifecycle:
         hanging = {each.step["name"] for each in call.tries if each.how == "hang" and "timeout" not in each.step}
         is_open = not any(decision[:3] == _identity(call) for decision in state.decisions)
         winners = {decision.winner for after in _decide(state, call) for decision in after.decisions - state.decisions}
-        return is_open and winners <= hanging and all(other is call or other.outcome for other in call.attempt.calls)
+        return is_open and winners <= hanging and all(other is call or other.outcome or other.operation.get("unawaited") for other in call.attempt.calls)
 
-    def resting_states(self) -> list[State]:
+    def resting_states(self, stopped_scopes: set[str | None]) -> list[State]:
         """The possible states in which nothing has to happen."""
         handed_back = (state for state in self.states if not (self.kind.handles_unread and state.left))
-        return [state for state in handed_back if not state.has_job or any(self._blocks(state, call) for call in state.pending)]
+        return [state for state in handed_back if not state.has_job or state.scope in stopped_scopes - {None} or any(self._blocks(state, call) for call in state.pending)]

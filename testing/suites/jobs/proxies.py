@@ -27,6 +27,8 @@ from .scenario import KINDS, Json
 
 INTERPRETERS = Path(__file__).with_name("interpreters")
 POLL_INTERVAL = 0.02
+# The status with which an interpreter reports a start that would have replaced a kept job.
+REFUSED = 412
 FLAGS = [
     *(word for kind in KINDS for word in ("--route", f"/{kind}/{{key}} kind={kind}")),
     *("--state", "log", "--job-concurrency", "500", "--no-shedding", "--hang-timeout", "60"),
@@ -98,7 +100,11 @@ def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[st
     ports = itertools.cycle([node.port for node in cluster.nodes])
 
     def attempt() -> list[str]:
+        nonlocal commands
         response = request(next(ports), f"/{kind}/{key}", method="POST", body=json.dumps(commands))
+        if response.status == REFUSED:
+            commands = []
+            return attempt()
         if response.status in UNAVAILABLE:
             raise http.client.HTTPException(f"{response.status} {response.text}")
         expect(response.status == 200, f"the order {commands} for {key}: {response.status} {response.text}")
@@ -148,19 +154,27 @@ class Proxies:
         crash(self.cluster.nodes[index])
         self.cluster.start(self.cluster.nodes[index])
 
+    def _cluster_version(self) -> int:
+        status = self.cluster.until("the status", lambda: self.cluster.attempt("status", "--json").stdout)
+        return int(json.loads(status)["cluster_version"])
+
     def _deploy(self, earlier: list[Future[None]]) -> None:
         for disturbance in earlier:
             disturbance.result()
         if self.faults is Faults.NONE:
             return
+        is_upgrade = self.cluster.funk != self.second.funk
         self.second.install(self.cluster, 2)
         if self.faults is Faults.OUTAGE:
             crash(*self.cluster.nodes)
             self.cluster.start(*self.cluster.nodes)
             return
+        version = self._cluster_version()
         self.cluster.rolling_restart()
         if self.faults is Faults.CHAOS:
             self._kill(1)
+        elif is_upgrade:
+            self.cluster.until("the new protocol version", lambda: self._cluster_version() > version)
 
     def now(self) -> float:
         return time.monotonic()
@@ -196,6 +210,9 @@ class Proxies:
 
     def listed(self) -> dict[str, set[str]]:
         return {state: {job["key"] for job in listed_jobs(self.cluster, "--state", state)} for state in ("failed", "unread")}
+
+    def cancel_waiting_jobs(self, kind: str) -> None:
+        self.cluster.ask("state", "cancel", "--state", "waiting", "--kind", kind, "--allow-unknown")
 
     def limits(self) -> list[Json]:
         return _listing(self.cluster, "limits")

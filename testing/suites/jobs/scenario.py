@@ -2,28 +2,38 @@
 
   kind       one of KINDS
   attempts   the limit of the job's policy
+  variant    `threads` makes the job a plain `def` function in Python. With `unversioned`, release 2 does not raise the job's version
   job        a list of operations
   failed     the operations of the handler of its failure
   keeps      whether that handler keeps the job
+  foreign    whether that handler was written for another job, and so does nothing
   world      a list of orders
+  expires    whether the entity gets an expiry at the end
   name       of a pinned scenario
   catches    the deliberate faults that a pinned scenario shows, each with the rule of the model that it breaks
 
 Each operation has `op`. With `only`, it exists in only that release of the program, 1 or 2.
+Two operations with the same `edit` stand for each other in the two releases: a step and its new name, or two kinds of wait.
 
   step       `name`, `tries`, and the options `attempts`, `timeout`, `migrate` and `retry`: the number of the try from which the program stops retrying.
-             It may also have a `limit`, which is a name in LIMITS, and a `key` for that
+             It may also have a `limit`, which is a name in LIMITS, and a `key` for that.
+             Nothing gets the outcome of an `unawaited` step. Rust and a `def` job await it all the same
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
   sleep      `name` and `timeout`
   wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
   event      the same for the next event
   race       the same with `signals`, `events` and `steps`
-  catch      `body`, and `handler` for any error but `GiveUp`
-  parallel   `branches`. It awaits all, and then raises the error of the first that has one
+  effect     `name`, and `how` it acts outside any step: `write` and `add` as below, `commit` for a write that it commits at once,
+             or `send` and `call` to the bank of the same key
+  rewrite    `name` and `body`. It reads the counter, runs the body, and stores the successor of what it has read.
+             Rust reads only in the update that stores
+  catch      `body`, and `handler` for any error of a step but `GiveUp`
+  parallel   `branches`. It awaits all, and then raises the error of the first that has one. With `group`, an SDK raises all as a group
   give_up
 
-The n-th run of an action follows the n-th item of `tries`, or the last one. Its words are effects, and then `return`, `throw`, `give_up` or `hang`:
+The n-th run of an action follows the n-th item of `tries`, or the last one. Its last word is `return`, `throw`, `give_up` or `hang`.
+It can also be `time_out` or `cancel`, which throw the language's own errors of these meanings. The other words are effects:
 
   write      appends an entry to the entity's ledger
   add        does the same, and also reads and increments the entity's counter
@@ -32,6 +42,7 @@ The n-th run of an action follows the n-th item of `tries`, or the last one. Its
   hold       blocks while the world has orders for a held try
 
 An order runs the commands in `do` in one transaction: `start`, `ensure`, `signal NAME`, `event NAME`, `abort`, `cancel`, `resume` and `take`.
+The driver also uses `expire` and `persist`, which set and cancel an expiry.
 The order `deploy` waits until all nodes run release 2. An order is sent when its job is at rest, or earlier if `when` says so:
 after that number of further events, or with "hold" during a held try.
 """
@@ -46,6 +57,7 @@ Block = list[Json]
 RELEASES = (1, 2)
 WAITS = ("sleep", "wait", "event", "race")
 DEPLOY = ["deploy"]
+THROWS = ("throw", "time_out", "cancel")
 # What `migrate` appends to a result, before the version that it was given.
 MIGRATED = "<"
 UNBOUNDED = "unbounded"
@@ -60,19 +72,28 @@ LIMITS: dict[str, Json] = {
 
 @dataclass(frozen=True)
 class Kind:
-    is_strict: bool
     handles_failures: bool
     handles_unread: bool
     marks_steps: bool = True
 
 
 KINDS = {
-    "plain": Kind(is_strict=False, handles_failures=False, handles_unread=False),
-    "strict": Kind(is_strict=True, handles_failures=False, handles_unread=False),
-    "compensated": Kind(is_strict=False, handles_failures=True, handles_unread=False),
-    "complete": Kind(is_strict=True, handles_failures=True, handles_unread=True),
-    "unmarked": Kind(is_strict=False, handles_failures=True, handles_unread=False, marks_steps=False),
+    "plain": Kind(handles_failures=False, handles_unread=False),
+    "strict": Kind(handles_failures=False, handles_unread=False),
+    "compensated": Kind(handles_failures=True, handles_unread=False),
+    "complete": Kind(handles_failures=True, handles_unread=True),
+    "unmarked": Kind(handles_failures=True, handles_unread=False, marks_steps=False),
 }
+
+
+@dataclass(frozen=True)
+class Released:
+    """Which parts of a run are those of the last release. It lacks some rules, so the generator and the model leave them out."""
+
+    # The program `funk`, until the deployment.
+    owner: bool = False
+    # The SDK, until the deployment or throughout.
+    sdk: bool = False
 
 
 def operations(block: Block) -> Iterator[Json]:
@@ -102,7 +123,8 @@ def _in_release(value: Any, release: int) -> Any:
 def programs(scenario: Json) -> list[Json]:
     """What an interpreter runs in each release. There a `limit` has its `name` and its numbers."""
     steps = sorted({operation["name"] for operation in operations(scenario["job"]) if operation["op"] == "step"})
-    program = {"attempts": None, "failed": [], "keeps": False, **scenario, "world": None, "steps": steps}
+    has_bank = any(operation.get("how") in ("send", "call") for operation in operations(scenario["job"] + scenario.get("failed", [])))
+    program = {"attempts": None, "failed": [], "keeps": False, "foreign": False, "variant": "work", **scenario, "world": None, "steps": steps, "has_bank": has_bank}
     return [_in_release(program, release) for release in RELEASES]
 
 
@@ -113,7 +135,7 @@ def _step_ends(step: Json, is_in_race: bool, is_caught: bool, has_limit: bool, m
     if "retry" in step and "attempts" not in step:
         return False
     # Any effect may outlast a timeout.
-    always_fails = ends[-1] == "throw" or ("timeout" in step and step["tries"][-1] != "return")
+    always_fails = ends[-1] in THROWS or ("timeout" in step and step["tries"][-1] != "return")
     return not always_fails or is_caught or (may_fail and (has_limit or "attempts" in step))
 
 
@@ -121,7 +143,7 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
     def ends(operation: Json) -> bool:
         match operation["op"]:
             case "step" | "update":
-                return _step_ends(operation, False, is_caught, has_limit, may_fail)
+                return _step_ends(operation, False, is_caught and not operation.get("unawaited"), has_limit, may_fail)
             case "sleep":
                 return "timeout" in operation
             case "race":
@@ -132,6 +154,8 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
                 return has_source and all(_step_ends(step, True, is_caught, has_limit, may_fail) for step in operation.get("steps", []))
             case "catch":
                 return _block_ends(operation["body"], True, has_limit, may_fail)
+            case "rewrite":
+                return _block_ends(operation["body"], is_caught, has_limit, may_fail)
         return operation["op"] != "give_up" or may_fail
 
     inner = (inner for each in block for inner in (each.get("handler", []), each.get("otherwise", []), *each.get("branches", [])))

@@ -86,6 +86,9 @@ class Simulator(ExitStack):
     def listed(self) -> None:
         return None
 
+    def cancel_waiting_jobs(self, kind: str) -> None:
+        """The simulation has no operator."""
+
     def limits(self) -> list[Json] | None:
         listing, self.listing = self.listing, None
         if listing is None and not self.is_listing:

@@ -3,15 +3,21 @@
 An attempt that has been replaced may log its events late. So a fact binds only the operations that were called after it was seen.
 """
 
+import re
 from collections import defaultdict
 from itertools import combinations
 
 from .history import Attempt, Call, History, Try, require
-from .scenario import KINDS, MIGRATED, Json
+from .scenario import KINDS, MIGRATED, Json, Released
+
+PROTOCOL_WORDS = re.compile(r"/\.funk|Internal Server Error|failed with \d{3}")
+# The message of the interpreters' groups of errors.
+GROUP = "branches have failed"
 
 
 class Steps:
-    def __init__(self, scenario: Json, history: History) -> None:
+    def __init__(self, scenario: Json, history: History, released: Released) -> None:
+        self.has_old_sdk, self.has_versions = released.sdk, scenario.get("variant") != "unversioned"
         self.kind, self.has_limit, self.history = KINDS[scenario["kind"]], "attempts" in scenario, history
         self.calls = [call for attempt in history.attempts.values() for call in attempt.calls]
         orders = (event for event in history.committed if event["type"] == "order")
@@ -26,11 +32,15 @@ class Steps:
     def check(self, is_undisturbed: bool) -> None:
         self.check_results()
         self.check_errors()
+        if not self.has_old_sdk:
+            self.check_copies()
+            self.check_reasons()
         self.check_handled_errors()
         self.check_resumed_errors()
         self.check_ids()
         self.check_changes()
-        self.check_versions()
+        if self.has_versions:
+            self.check_versions()
         for tries in self.tries.values():
             if all(each.number for each in tries):
                 self.check_numbers(tries, is_undisturbed)
@@ -52,7 +62,7 @@ class Steps:
             for each in tries:
                 require(each.call.at < call.outcome["at"], "replay", f"{each} has run although the step had a result")
             writer, reader = source.call.attempt, call.attempt
-            if reader.version is not None:
+            if reader.version is not None and self.has_versions:
                 require(writer.release <= reader.release, "versions", f"older code has read the result of {source}")
                 is_migrated = writer.release < reader.release and "migrate" in source.step
                 require(migrated == (str(writer.release) if is_migrated else ""), "versions", f"the result of {source} was read as {call.outcome['value']}")
@@ -75,6 +85,21 @@ class Steps:
                 is_last = source.how == "give_up" or source.number is None or source.number >= _limit(source.step)
                 require(is_last, "tries", f"the job has seen the error of {source}, which was to be retried")
 
+    def check_copies(self) -> None:
+        for event in self.history.of_type("outcome"):
+            require(not event.get("is_original"), "copies", f"event {event['at']} has an error with details that no replay can have")
+
+    def check_reasons(self) -> None:
+        """The reason of a failure is the job's own error. A group names its members."""
+        groups = defaultdict[str, list[str]](list)
+        for event in self.history.of_type("raise"):
+            if event["name"] and (outcome := self.history.call_at[event["at"]].outcome):
+                groups[event["attempt"]] += {outcome["error"]} & self.history.tries.keys()
+        for reason in (event["reason"] for event in self.history.of_type("begun")):
+            require(not PROTOCOL_WORDS.search(reason), "reasons", f"the reason {reason!r} has words of the protocol")
+            is_complete = any(all(error in reason for error in errors) for errors in groups.values())
+            require(GROUP not in reason or is_complete, "reasons", f"the reason {reason!r} lacks a member of its group")
+
     def check_handled_errors(self) -> None:
         raised = [(event["at"], _use(self.history.call_at[event["at"]])) for event in self.history.of_type("raise") if event["name"]]
         for call in self.calls:
@@ -92,7 +117,7 @@ class Steps:
                 if self._may_be_open(call, seen_at):
                     continue
                 require(not later.tries, "replay", f"{call.name} has run again after the job had handled its error {call.outcome['error']}")
-                for field in ("error", "is_original") if self.kind.is_strict else ("error",):
+                for field in ("error",) if self.has_old_sdk else ("error", "class"):
                     is_same = not later.outcome or later.outcome.get(field) == call.outcome[field]
                     require(is_same, "replay", f"the events {call.outcome['at']} and {seen_at} differ in `{field}`")
 
@@ -189,7 +214,7 @@ class Steps:
             if "attempts" in each.step:
                 # The policy begins anew after the job has seen its last error, and when the job is resumed.
                 own = (call for call in self.calls if call.name == each.call.name and call.attempt.scope == each.call.attempt.scope)
-                rounds = 1 + self._resumes_before(each) + sum(bool(call.outcome and call.outcome["at"] < each.at) for call in own)
+                rounds = 1 + self._resumes_before(each) + sum(_may_have_ended(call, each.at) for call in own)
                 require(numbers[each] <= rounds * _limit(each.step), "tries", f"{each} exceeds its policy")
 
     def _resumes_before(self, each: Try) -> int:
@@ -204,6 +229,10 @@ def _limit(step: Json) -> int:
 def _has_ended_hanging(attempt: Attempt) -> bool:
     """W17: a planned move cuts such an attempt off after its grace. That loses the errors which it has not stored yet (W6)."""
     return any(not call.outcome and each.how == "hang" for call in attempt.calls for each in call.tries)
+
+
+def _may_have_ended(call: Call, before: int) -> bool:
+    return call.outcome["at"] < before if call.outcome else bool(call.operation.get("unawaited")) and call.attempt.start < before
 
 
 def _use(call: Call) -> tuple[str | None, str, int]:

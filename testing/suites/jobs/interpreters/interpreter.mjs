@@ -6,16 +6,20 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import * as funk from 'funk-cluster';
 
-const { GiveUp, Kind, attach } = funk;
+const { GiveUp, Kind, attach, message } = funk;
 const FOLDER = process.env.SHARED;
 const RELEASE = Number(process.env.RELEASE);
-const JOB = 'work';
 const [BACKOFF, MAX_BACKOFF] = [0.02, 0.5];
 const [DELAY_MS, POLL_INTERVAL_MS] = [100, 50];
 
 const log = openSync(`${FOLDER}/events`, 'a');
 let tokens = 0;
 const newToken = () => `${process.pid}-${tokens++}`;
+
+const [Credit, Statement] = [message('Credit'), message('Statement')];
+const banks = new Kind('bank');
+banks.on(Credit, async (bank, text) => void (await bank.update((texts = []) => [...texts, text])));
+banks.on(Statement, async (bank) => (await bank.get()) ?? []);
 
 class Declined extends Error {
   // No stored copy can have this.
@@ -52,6 +56,7 @@ function countRun(...names) {
 }
 
 const programOf = (flow) => JSON.parse(readFileSync(`${FOLDER}/${flow.key}.json`, 'utf8'))[RELEASE - 1];
+const jobOf = (flow) => programOf(flow).variant;
 const policy = (attempts) => ({ backoff: BACKOFF, maxBackoff: MAX_BACKOFF, ...(attempts && { attempts }) });
 
 function limitOf({ name, concurrency, per_key: perKey, rate }, key) {
@@ -61,9 +66,17 @@ function limitOf({ name, concurrency, per_key: perKey, rate }, key) {
 
 function describe(error) {
   let text = error instanceof Declined || error instanceof GiveUp ? error.message : inspect(error);
+  if (error.name === 'TimeoutError' || error.name === 'AbortError') text = error.message;
   if (error instanceof funk.StepTimeout) text = 'timeout';
   if (error instanceof funk.StepConflict) text = 'conflict';
-  return { error: text, gives_up: error instanceof GiveUp, is_original: Declined.isOriginal(error) };
+  return { error: text, gives_up: error instanceof GiveUp, is_original: Declined.isOriginal(error), class: `${error.constructor.name} ${error.name}` };
+}
+
+const members = (error) => (error instanceof AggregateError ? error.errors.flatMap(members) : [error]);
+
+function errorOf(how, token) {
+  if (how === 'time_out' || how === 'cancel') return new DOMException(token, how === 'cancel' ? 'AbortError' : 'TimeoutError');
+  return how === 'give_up' ? new GiveUp(token) : new Declined(token);
 }
 
 function hang(signal) {
@@ -90,20 +103,22 @@ class Attempt {
     return record(this.job, type, { attempt: this.#token, ...fields });
   }
 
-  async run(isFailure) {
+  async run(reason) {
     const { job, program } = this;
+    const isFailure = reason !== undefined;
     this.note('start', { release: RELEASE, version: job.version });
     if (isFailure) {
       const [run, ids] = [await job.result('open'), {}];
       for (const name of program.steps) ids[name] = await job.begun(name);
-      this.note('begun', { run, ids });
+      this.note('begun', { reason, run, ids });
+      if (program.foreign) return;
     }
     this.#scope = await job.updateOnce(isFailure ? 'open-failure' : 'open', () => this.record('open', { is_failure: isFailure }));
     this.note('scope', { scope: this.#scope });
     try {
       await this.block(isFailure ? program.failed : program.job);
     } catch (error) {
-      this.note('raise', { name: this.#thrown.get(error), gives_up: error instanceof GiveUp });
+      for (const member of members(error)) this.note('raise', { name: this.#thrown.get(member), gives_up: member instanceof GiveUp });
       throw error;
     }
     if (isFailure && program.keeps) await job.keepSteps();
@@ -114,13 +129,47 @@ class Attempt {
     for (const operation of operations) {
       if (operation.op === 'give_up') throw new GiveUp('the program gives up');
       if (operation.op === 'catch') {
-        await this.block(operation.body).catch((error) => (error instanceof GiveUp ? Promise.reject(error) : this.block(operation.handler)));
+        await this.block(operation.body).catch((error) => (this.isCatchable(error) ? this.block(operation.handler) : Promise.reject(error)));
       } else if (operation.op === 'parallel') {
-        const ends = await Promise.allSettled(operation.branches.map((branch) => this.block(branch)));
-        for (const end of ends) if (end.status === 'rejected') throw end.reason;
+        await this.parallel(operation);
+      } else if (operation.op === 'effect') {
+        await this.effect(operation);
+      } else if (operation.op === 'rewrite') {
+        const count = (await this.job.get()) ?? 0;
+        await this.block(operation.body);
+        this.job.set(count + 1);
+        this.record('effect', { operation, count });
+      } else if (operation.unawaited) {
+        this.note('call', { operation });
+        void this.perform(operation);
       } else if (!(await this.call(operation))) {
         await this.block(operation.otherwise ?? []);
       }
+    }
+  }
+
+  isCatchable(error) {
+    return members(error).every((member) => this.#thrown.has(member) && !(member instanceof GiveUp));
+  }
+
+  async parallel({ branches, group }) {
+    const ends = await Promise.allSettled(branches.map((branch) => this.block(branch)));
+    const errors = ends.filter(({ status }) => status === 'rejected').map(({ reason }) => reason);
+    if (errors.length === 0) return;
+    throw group && errors.every((error) => this.isCatchable(error)) ? new AggregateError(errors, 'branches have failed') : errors[0];
+  }
+
+  async effect(operation) {
+    const { job } = this;
+    const { how, name } = operation;
+    const credit = Credit(`${this.#scope} ${name}`);
+    if (how === 'write' || how === 'commit') this.record('effect', { operation });
+    else if (how === 'add') this.record('effect', { operation, count: await increment(job) });
+    else this.note('effect', { operation });
+    if (how === 'send') job.send(banks, job.key, credit);
+    if (how === 'call' || how === 'commit') {
+      await (how === 'call' ? job.call(banks, job.key, credit) : job.commit());
+      this.note('done', { name });
     }
   }
 
@@ -176,7 +225,7 @@ class Attempt {
   restart() {
     if (countRun(this.job.key, 'restart') === 0) {
       this.record('restart');
-      this.job.startJob(JOB, policy(this.program.attempts));
+      this.job.startJob(jobOf(this.job), policy(this.program.attempts));
     }
     return 'done';
   }
@@ -204,36 +253,54 @@ class Attempt {
     }
     this.note('end', { token, how });
     if (how === 'hang') await hang(signal);
-    if (how !== 'return') throw how === 'give_up' ? new GiveUp(token) : new Declined(token);
+    if (how !== 'return') throw errorOf(how, token);
     return token;
   }
 }
 
 const commands = {
-  start: (flow) => flow.startJob(JOB, policy(programOf(flow).attempts)),
-  ensure: (flow) => flow.ensureJob(JOB, policy(programOf(flow).attempts)),
-  signal: (flow, name, value) => flow.signalJob(JOB, name, value),
-  event: (flow, name, value) => flow.sendEvent(JOB, name, value),
-  abort: (flow) => flow.abortJob(JOB, 'an order has aborted it'),
-  cancel: (flow) => flow.cancelJob(JOB),
-  resume: (flow) => flow.resumeJob(JOB),
-  take: async (flow) => (await flow.takeUnreadSignals(JOB)).map(({ value }) => value),
+  start: (flow) => flow.startJob(jobOf(flow), policy(programOf(flow).attempts)),
+  ensure: (flow) => flow.ensureJob(jobOf(flow), policy(programOf(flow).attempts)),
+  signal: (flow, name, value) => flow.signalJob(jobOf(flow), name, value),
+  event: (flow, name, value) => flow.sendEvent(jobOf(flow), name, value),
+  abort: (flow) => flow.abortJob(jobOf(flow), 'an order has aborted it'),
+  cancel: (flow) => flow.cancelJob(jobOf(flow)),
+  expire: (flow) => flow.setExpiry({ after: 0 }),
+  persist: (flow) => flow.cancelExpiry(),
+  resume: (flow) => flow.resumeJob(jobOf(flow)),
+  take: async (flow) => (await flow.takeUnreadSignals(jobOf(flow))).map(({ value }) => value),
 };
 
-async function serve(flow, request, response) {
-  const [order, entry, replies] = [await json(request), newToken(), []];
-  const hasJob = await flow.hasJob(JOB);
+async function runOrder(flow, order) {
+  const [entry, replies] = [newToken(), []];
+  const hasJob = await flow.hasJob(jobOf(flow));
   const ledger = (await flow.log('ledger').last(1000)).map(({ value }) => value);
   const count = order.length > 0 && { count: await increment(flow) };
   for (const [verb, name] of order.map((command) => command.split(' '))) replies.push(await commands[verb](flow, name, `${entry}.${replies.length}`));
-  record(flow, 'order', { do: order, replies, has_job: hasJob, release: RELEASE, ...count }, entry);
-  response.end(JSON.stringify([...ledger, entry]));
+  const credits = programOf(flow).has_bank ? await flow.call(banks, flow.key, Statement()).catch(() => null) : [];
+  record(flow, 'order', { do: order, replies, has_job: hasJob, release: RELEASE, credits, ...count }, entry);
+  // A refusal would otherwise come after this handler has returned.
+  if (order.includes('start')) await flow.commit();
+  return [...ledger, entry];
+}
+
+async function serve(flow, request, response) {
+  const order = await json(request);
+  try {
+    response.end(JSON.stringify(await runOrder(flow, order)));
+  } catch (error) {
+    if (!error.message.includes('is kept')) throw error;
+    note(flow, 'refused', { do: order });
+    response.writeHead(412).end();
+  }
 }
 
 function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false, markSteps = true } = {}) {
   const flows = new Kind(name, { strictJobs: isStrict });
-  flows.job(JOB, (job) => new Attempt(job).run(false), { version: RELEASE, markSteps });
-  if (handlesFailures) flows.onJobFailed((job) => new Attempt(job).run(true));
+  for (const [variant, version] of Object.entries({ work: RELEASE, threads: RELEASE, unversioned: 1 })) {
+    flows.job(variant, (job) => new Attempt(job).run(), { version, markSteps });
+  }
+  if (handlesFailures) flows.onJobFailed((job, reason) => new Attempt(job).run(reason));
   if (handlesUnread) flows.onUnread((flow, { value }) => void record(flow, 'unread', { value }));
   return flows;
 }
@@ -248,4 +315,4 @@ const kinds = [
 const handlers = new Map(kinds.map((flows) => [flows.name, flows.nodeHandler((request) => request.url.split('/')[2], serve)]));
 const notFound = (_, response) => response.writeHead(404).end();
 const server = createServer((request, response) => (handlers.get(request.url.split('/')[1]) ?? notFound)(request, response));
-attach(server.listen(process.env.PORT, '127.0.0.1'), kinds);
+attach(server.listen(process.env.PORT, '127.0.0.1'), [banks, ...kinds]);

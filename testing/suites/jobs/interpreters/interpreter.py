@@ -1,29 +1,36 @@
 """Runs the programs of ../scenario.py with the Python SDK, and logs the events of ../history.py. It also runs on the SDK of the last release."""
 
 import asyncio
+import inspect
 import itertools
 import json
 import os
+import re
 import time
-from collections.abc import Awaitable, Callable
+from builtins import ExceptionGroup
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent import futures
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import funk_cluster
 import uvicorn
-from funk_cluster import AsyncEntity, AsyncJob, GiveUp, Kind
+from funk_cluster import AsyncEntity, AsyncJob, GiveUp, Job, Kind
 from funk_cluster.asgi import FunkMiddleware, entity
 
 Json = dict[str, Any]
 
 FOLDER, RELEASE = Path(os.environ["SHARED"]), int(os.environ["RELEASE"])
-JOB = "work"
+TOKEN = re.compile(r"\d+-\d+")
 # In seconds.
 BACKOFF, MAX_BACKOFF, DELAY, POLL_INTERVAL = 0.02, 0.5, 0.1, 0.05
 
 log = os.open(FOLDER / "events", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-tokens = (f"{os.getpid()}-{number}" for number in itertools.count())
+# Unlike a generator, this can be shared by threads.
+tokens = map(f"{os.getpid()}-{{}}".format, itertools.count())
+banks = Kind("bank", list[str])
 
 
 class Declined(Exception):
@@ -31,6 +38,38 @@ class Declined(Exception):
         super().__init__(token)
         # No stored copy can have this.
         self.private: Callable[[], bool] = lambda: True
+
+
+@dataclass
+class Credit:
+    text: str
+
+
+@dataclass
+class Statement:
+    pass
+
+
+async def credit(bank: AsyncEntity, message: Credit) -> None:
+    bank.set([*await bank.get(), message.text])
+
+
+async def statement(bank: AsyncEntity, _: Statement) -> list[str]:
+    return list(await bank.get())
+
+
+async def ready(value: Any) -> Any:
+    """The result of a method of either `Job` or `AsyncJob`."""
+    return await value if inspect.isawaitable(value) else value
+
+
+def complete(work: Coroutine[Any, Any, Any]) -> Any:
+    """Runs the interpreter's code for a `def` job, where it never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return end.value
+    raise RuntimeError("a `def` job has awaited something")
 
 
 def note(flow: AsyncEntity, sort: str, **fields: object) -> None:
@@ -46,7 +85,7 @@ def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: obj
 
 
 async def increment(flow: AsyncEntity) -> int:
-    count: int = await flow.get()
+    count: int = await ready(flow.get())
     flow.set(count + 1)
     return count
 
@@ -60,6 +99,10 @@ def count_run(*names: str) -> int:
 
 def program_of(flow: AsyncEntity) -> Json:
     return dict(json.loads((FOLDER / f"{flow.key}.json").read_bytes())[RELEASE - 1])
+
+
+def job_of(flow: AsyncEntity) -> str:
+    return str(program_of(flow)["variant"])
 
 
 def policy(attempts: int | None) -> Json:
@@ -77,30 +120,60 @@ def describe(error: Exception) -> Json:
     except Exception:
         is_original = False
     text = str(error) if isinstance(error, Declined | GiveUp) else repr(error)
+    if token := TOKEN.search(f"{text} {error.__cause__!r}"):
+        text = token[0]
     if isinstance(error, funk_cluster.StepTimeout | funk_cluster.StepConflict):
         text = "timeout" if isinstance(error, funk_cluster.StepTimeout) else "conflict"
-    return {"error": text, "gives_up": isinstance(error, GiveUp), "is_original": is_original}
+    return {"error": text, "gives_up": isinstance(error, GiveUp), "is_original": is_original, "class": type(error).__name__}
+
+
+def members(error: BaseException) -> list[BaseException]:
+    return [each for member in error.exceptions for each in members(member)] if isinstance(error, ExceptionGroup) else [error]
 
 
 class Attempt:
-    def __init__(self, job: AsyncJob) -> None:
+    """An attempt of an `async` job."""
+
+    cancellation: type[BaseException] = asyncio.CancelledError
+
+    def __init__(self, job: Any) -> None:
         self.job, self.program, self.scope = job, program_of(job), ""
         token = next(tokens)
         self.note, self.record = partial(note, job, attempt=token), partial(record, job, attempt=token)
         # The operation that has raised each error.
         self.raised = dict[BaseException, str]()
+        self.unawaited = list[object]()
 
-    async def run(self, is_failure: bool) -> None:
-        job = self.job
+    def action(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
+        return function
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def hang(self) -> None:
+        await asyncio.Event().wait()
+
+    async def gather(self, branches: list[list[Json]]) -> list[BaseException | None]:
+        return await asyncio.gather(*map(self.block, branches), return_exceptions=True)
+
+    async def detach(self, step: Json) -> None:
+        self.note("call", operation=step)
+        self.unawaited.append(asyncio.create_task(self.job.step(step["name"], partial(self.act, step), **self.options(step))))
+
+    async def run(self, reason: str | None = None) -> None:
+        job, is_failure = self.job, reason is not None
         self.note("start", release=RELEASE, version=job.version)
         if is_failure:
-            self.note("begun", run=await job.result("open"), ids={name: await job.begun(name) for name in self.program["steps"]})
-        self.scope = await job.update_once("open-failure" if is_failure else "open", lambda _: self.record("open", is_failure=is_failure))
+            self.note("begun", reason=reason, run=await job.result("open"), ids={name: await job.begun(name) for name in self.program["steps"]})
+            if self.program["foreign"]:
+                return
+        self.scope = await ready(job.update_once("open-failure" if is_failure else "open", lambda _: self.record("open", is_failure=is_failure)))
         self.note("scope", scope=self.scope)
         try:
             await self.block(self.program["failed" if is_failure else "job"])
         except Exception as error:
-            self.note("raise", name=self.raised.get(error), gives_up=isinstance(error, GiveUp))
+            for member in members(error):
+                self.note("raise", name=self.raised.get(member), gives_up=isinstance(member, GiveUp))
             raise
         if is_failure and self.program["keeps"]:
             await job.keep_steps()
@@ -114,21 +187,56 @@ class Attempt:
                 case "catch":
                     await self.catch(operation)
                 case "parallel":
-                    ends = await asyncio.gather(*map(self.block, operation["branches"]), return_exceptions=True)
-                    # What ends the attempt comes before the errors of steps.
-                    for error in sorted(filter(None, ends), key=lambda error: isinstance(error, Exception)):
-                        raise error
+                    await self.parallel(operation)
+                case "effect":
+                    await self.effect(operation)
+                case "rewrite":
+                    count = await ready(self.job.get())
+                    await self.block(operation["body"])
+                    self.job.set(count + 1)
+                    self.record("effect", operation=operation, count=count)
+                case "step" if operation.get("unawaited"):
+                    await self.detach(operation)
                 case _:
                     if not await self.call(operation):
                         await self.block(operation.get("otherwise", []))
 
+    def is_catchable(self, error: BaseException) -> bool:
+        return all(member in self.raised and not isinstance(member, GiveUp) for member in members(error))
+
+    async def parallel(self, operation: Json) -> None:
+        errors: list[Any] = [*filter(None, await self.gather(operation["branches"]))]
+        if errors and operation.get("group") and all(map(self.is_catchable, errors)):
+            raise ExceptionGroup("branches have failed", errors)
+        # What ends the attempt comes before the errors of steps.
+        for error in sorted(errors, key=lambda error: isinstance(error, Exception)):
+            raise error
+
+    async def effect(self, operation: Json) -> None:
+        job, credit = self.job, Credit(f"{self.scope} {operation['name']}")
+        match operation["how"]:
+            case "write":
+                self.record("effect", operation=operation)
+            case "commit":
+                self.record("effect", operation=operation)
+                await ready(job.commit())
+                self.note("done", name=operation["name"])
+            case "add":
+                self.record("effect", operation=operation, count=await increment(job))
+            case "send":
+                self.note("effect", operation=operation)
+                job.send(banks, job.key, credit)
+            case "call":
+                self.note("effect", operation=operation)
+                await ready(job.call(banks, job.key, credit))
+                self.note("done", name=operation["name"])
+
     async def catch(self, operation: Json) -> None:
         try:
             return await self.block(operation["body"])
-        except GiveUp:
-            raise
-        except Exception:
-            pass
+        except Exception as error:
+            if not self.is_catchable(error):
+                raise
         await self.block(operation["handler"])
 
     async def call(self, operation: Json) -> bool:
@@ -148,23 +256,23 @@ class Attempt:
         job, name, timeout = self.job, operation["name"], operation.get("timeout")
         match operation["op"]:
             case "step":
-                return name, await job.step(name, partial(self.act, operation), **self.options(operation))
+                return name, await ready(job.step(name, self.action(partial(self.act, operation)), **self.options(operation)))
             case "update":
-                return name, await job.update_once(name, lambda _: self.act(operation, None))
+                return name, await ready(job.update_once(name, self.action(lambda _: self.act(operation, None))))
             case "restart":
-                return name, await job.update_once(name, lambda _: self.restart())
+                return name, await ready(job.update_once(name, lambda _: self.restart()))
             case "sleep":
-                return name, await job.sleep(name, timeout)
+                return name, await ready(job.sleep(name, timeout))
             case "wait":
-                return name, await job.wait_for(name, timeout=timeout)
+                return name, await ready(job.wait_for(name, timeout=timeout))
             case "event":
-                return name, await job.next_event(name, timeout=timeout)
+                return name, await ready(job.next_event(name, timeout=timeout))
         steps = {step["name"]: self.racer(step) for step in operation["steps"]}
-        winner = await job.race(name, signals=operation["signals"], events=operation["events"], steps=steps, timeout=timeout)
+        winner = await ready(job.race(name, signals=operation["signals"], events=operation["events"], steps=steps, timeout=timeout))
         return (winner.name, winner.value) if winner else (name, None)
 
     def racer(self, step: Json) -> object:
-        return funk_cluster.Step(partial(self.act, step), **self.options(step))
+        return funk_cluster.Step(self.action(partial(self.act, step)), **self.options(step))
 
     def options(self, step: Json) -> Json:
         options = policy(step["attempts"]) if "attempts" in step else {}
@@ -177,7 +285,7 @@ class Attempt:
     def restart(self) -> str:
         if not count_run(self.job.key, "restart"):
             self.record("restart")
-            self.job.start_job(JOB, **policy(self.program["attempts"]))
+            self.job.start_job(job_of(self.job), **policy(self.program["attempts"]))
         return "done"
 
     async def act(self, step: Json, id: str | None) -> str:
@@ -192,36 +300,70 @@ class Attempt:
                     self.record("write", token=token, count=await increment(job))
                 case "commit":
                     self.note("commit", token=token)
-                    await job.commit()
+                    await ready(job.commit())
                     self.note("committed", token=token)
                 case "delay":
-                    await asyncio.sleep(DELAY)
+                    await self.pause(DELAY)
                 case "hold":
                     self.note("hold", token=token)
                     while not (FOLDER / token).exists():
-                        await asyncio.sleep(POLL_INTERVAL)
+                        await self.pause(POLL_INTERVAL)
         self.note("end", token=token, how=how)
         if how == "hang":
-            await asyncio.Event().wait()
+            await self.hang()
         if how != "return":
-            raise GiveUp(token) if how == "give_up" else Declined(token)
+            raise {"give_up": GiveUp, "time_out": TimeoutError, "cancel": self.cancellation}.get(how, Declined)(token)
         return token
 
 
+class BlockingAttempt(Attempt):
+    """An attempt of a plain `def` job. Its branches are threads."""
+
+    cancellation = futures.CancelledError
+
+    def action(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
+        return lambda argument: complete(function(argument))
+
+    async def pause(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    async def hang(self) -> None:
+        self.job.cancelled.wait()
+
+    async def gather(self, branches: list[list[Json]]) -> list[BaseException | None]:
+        with futures.ThreadPoolExecutor(len(branches)) as pool:
+            return [future.exception() for future in [pool.submit(complete, self.block(branch)) for branch in branches]]
+
+    async def detach(self, step: Json) -> None:
+        """Nothing tells the SDK of a thread that has yet to call its step, so the job waits for it."""
+        await self.call(step)
+
+
 async def obey(flow: AsyncEntity, command: str, value: str) -> object:
-    verb, _, name = command.partition(" ")
+    job, (verb, _, name) = job_of(flow), command.partition(" ")
     match verb:
         case "start" | "ensure":
-            return (flow.start_job if verb == "start" else flow.ensure_job)(JOB, **policy(program_of(flow)["attempts"]))
+            return (flow.start_job if verb == "start" else flow.ensure_job)(job, **policy(program_of(flow)["attempts"]))
         case "signal" | "event":
-            return await (flow.signal_job if verb == "signal" else flow.send_event)(JOB, name, value)
+            return await (flow.signal_job if verb == "signal" else flow.send_event)(job, name, value)
         case "abort":
-            return flow.abort_job(JOB, "an order has aborted it")
+            return flow.abort_job(job, "an order has aborted it")
         case "cancel":
-            return flow.cancel_job(JOB)
+            return flow.cancel_job(job)
+        case "expire":
+            return flow.set_expiry(after=0)
+        case "persist":
+            return flow.cancel_expiry()
         case "resume":
-            return await flow.resume_job(JOB)
-    return [value for _, value in await flow.take_unread_signals(JOB)]
+            return await flow.resume_job(job)
+    return [value for _, value in await flow.take_unread_signals(job)]
+
+
+async def credits_of(flow: AsyncEntity) -> list[str] | None:
+    try:
+        return await flow.call(banks, flow.key, Statement()) if program_of(flow)["has_bank"] else []
+    except funk_cluster.FunkError:
+        return None
 
 
 async def serve(scope: Json, receive: Callable[[], Awaitable[Json]], send: Callable[[Json], Awaitable[None]]) -> None:
@@ -229,23 +371,41 @@ async def serve(scope: Json, receive: Callable[[], Awaitable[Json]], send: Calla
     while has_more:
         message = await receive()
         body, has_more = body + message.get("body", b""), message.get("more_body", False)
-    flow, commands, entry = entity(scope), json.loads(body), next(tokens)
-    has_job = await flow.has_job(JOB)
-    ledger = [each.value for each in await flow.log("ledger", str).read(limit=1000)]
-    count = {"count": await increment(flow)} if commands else {}
-    replies = [await obey(flow, command, f"{entry}.{index}") for index, command in enumerate(commands)]
-    record(flow, "order", entry, do=commands, replies=replies, has_job=has_job, release=RELEASE, **count)
-    reply = json.dumps([*ledger, entry]).encode()
-    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(reply))]})
+    flow, commands = entity(scope), json.loads(body)
+    try:
+        status, reply = 200, json.dumps(await run_order(flow, commands)).encode()
+    except funk_cluster.FunkError as error:
+        if "is kept" not in str(error):
+            raise
+        note(flow, "refused", do=commands)
+        status, reply = 412, b""
+    await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"%d" % len(reply))]})
     await send({"type": "http.response.body", "body": reply})
 
 
+async def run_order(flow: AsyncEntity, commands: list[str]) -> list[str]:
+    entry = next(tokens)
+    has_job = await flow.has_job(job_of(flow))
+    ledger = [each.value for each in await flow.log("ledger", str).read(limit=1000)]
+    count = {"count": await increment(flow)} if commands else {}
+    replies = [await obey(flow, command, f"{entry}.{index}") for index, command in enumerate(commands)]
+    record(flow, "order", entry, do=commands, replies=replies, has_job=has_job, release=RELEASE, credits=await credits_of(flow), **count)
+    # A refusal would otherwise come after this handler has returned.
+    if "start" in commands:
+        await flow.commit()
+    return [*ledger, entry]
+
+
 async def run_job(job: AsyncJob) -> None:
-    await Attempt(job).run(is_failure=False)
+    await Attempt(job).run()
 
 
-async def compensate(job: AsyncJob, _reason: str) -> None:
-    await Attempt(job).run(is_failure=True)
+def run_blocking_job(job: Job) -> None:
+    complete(BlockingAttempt(job).run())
+
+
+async def compensate(job: AsyncJob, reason: str) -> None:
+    await Attempt(job).run(reason)
 
 
 async def hand_back(flow: AsyncEntity, signal: Any) -> None:
@@ -254,7 +414,9 @@ async def hand_back(flow: AsyncEntity, signal: Any) -> None:
 
 def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False, mark_steps: bool = True) -> Kind:
     flows = Kind(name, int, strict_jobs=is_strict)
-    flows.job(JOB, version=RELEASE, mark_steps=mark_steps)(run_job)
+    flows.job("work", version=RELEASE, mark_steps=mark_steps)(run_job)
+    flows.job("unversioned", mark_steps=mark_steps)(run_job)
+    flows.job("threads", version=RELEASE, mark_steps=mark_steps)(run_blocking_job)
     if handles_failures:
         flows.on_job_failed(compensate)
     if handles_unread:
@@ -262,7 +424,10 @@ def kind(name: str, is_strict: bool = False, handles_failures: bool = False, han
     return flows
 
 
+banks.on(Credit)(credit)
+banks.on(Statement)(statement)
 kinds = [
+    banks,
     kind("plain"),
     kind("strict", is_strict=True),
     kind("compensated", handles_failures=True),

@@ -1,0 +1,92 @@
+"""The model of the promise that a job takes effect as if it had run once, from its first line to its last.
+
+It judges what a job does outside its steps, the steps that it does not await, and the operations that a release has edited.
+The model of steps finds a change that overwrites another.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from .history import Call, History, require
+from .scenario import WAITS, Json, Released
+
+# A scope, and the name of an operation.
+Effect = tuple[str | None, str]
+
+
+class Effects:
+    def __init__(self, scenario: Json, history: History, released: Released) -> None:
+        self.history = history
+        self.is_unversioned = scenario.get("variant") == "unversioned"
+        upgraded_at = history.upgraded_at(released)
+        self.scopes = {event["entry"] for event in history.of_type("open") if event["at"] >= upgraded_at}
+        self.events = [event for event in history.of_type("effect") if self._effect(event)[0] in self.scopes]
+        self.changes = Counter(self._effect(event) for event in history.committed if event["type"] == "effect")
+        # None if the last order has not reached the bank.
+        credits = history.events[-1].get("credits")
+        self.credits = None if credits is None else Counter[Effect]((scope, name) for scope, name in map(str.split, credits))
+
+    def _effect(self, event: Json) -> Effect:
+        return self.history.attempts[event["attempt"]].scope, event["operation"]["name"]
+
+    def check(self) -> None:
+        for (scope, name), count in (self.changes + (self.credits or Counter())).items():
+            require(count == 1 or scope not in self.scopes, "once", f"{name} has taken effect {count} times in {scope}")
+        for event in self._due():
+            require("entry" not in event or self._effect(event) in self.changes, "once", f"the job has gone on, but the change of event {event['at']} is lost")
+        self.check_unawaited_steps()
+        self.check_edits()
+
+    def _due(self) -> Iterator[Json]:
+        """The effects that their attempts have certainly committed, or found committed."""
+        for event in self.events:
+            operation, attempt = event["operation"], self.history.attempts[event["attempt"]]
+            later = [other for other in self.history.events[event["at"] :] if other.get("attempt") == event["attempt"]]
+            is_done = any(other["type"] == "done" and other["name"] == operation["name"] for other in later)
+            has_ended = any(other["type"] == "return" and other.get("entry") in self.history.entries for other in later)
+            calls = (call for call in attempt.calls if call.at > event["at"] and not call.operation.get("unawaited"))
+            has_gone_on = any(each.step["op"] == "step" for call in calls for each in call.tries)
+            # A job that is beyond the place of a new effect does not go back for it.
+            if (is_done or has_ended or has_gone_on) and "only" not in operation:
+                yield event
+
+    def missing_credits(self) -> list[Effect]:
+        """The messages and calls that have yet to take effect."""
+        return [self._effect(event) for event in self._due() if "entry" not in event and self._effect(event) not in (self.credits or ())]
+
+    def check_unawaited_steps(self) -> None:
+        for event in self.history.committed:
+            if event["type"] != "return":
+                continue
+            attempt = self.history.attempts[event["attempt"]]
+            returned = {each.call.name for each in self.history.tries.values() if each.call.attempt.scope == attempt.scope and each.how == "return"}
+            for call in attempt.calls:
+                has_failed = call.operation.get("unawaited") and not call.outcome and call.name not in returned
+                require(not has_failed, "unobserved", f"the job has ended, although {call.name} has no result and nothing has got its error")
+
+    def check_edits(self) -> None:
+        """An operation that has yielded a value does not run again in its other form."""
+        calls = [call for attempt in self.history.attempts.values() for call in attempt.calls if "edit" in call.operation]
+        for first in calls:
+            if not first.outcome or (value := first.outcome.get("value")) is None:
+                continue
+            for second in calls:
+                is_same = (first.attempt.scope, first.operation["edit"]) == (second.attempt.scope, second.operation["edit"])
+                if is_same and second.at > first.outcome["at"] and second.operation["only"] != first.operation["only"]:
+                    require(not second.tries, "edits", f"{second.name} has repeated the action of {first.name}")
+                    other = (second.outcome or {}).get("value")
+                    require(other in (None, value), "edits", f"{second.name} has taken {other}, in a round that has had {value}")
+
+    def _may_stop(self, call: Call) -> bool:
+        """W26: whether the call is new, and the attempt has yet to reach an operation that the other release has called."""
+        own = [attempt for attempt in self.history.attempts.values() if attempt.scope == call.attempt.scope]
+        others = [each for attempt in own if attempt.release != call.attempt.release for each in attempt.calls]
+        known, reached = ({(each.name, each.use) for each in calls} for calls in (others, call.attempt.calls))
+        takes_events = call.operation["op"] == "event" or bool(call.operation.get("events"))
+        is_checked = self.is_unversioned or (takes_events and any((each.outcome or {}).get("value") and each.operation["op"] in WAITS for each in others))
+        return is_checked and not call.outcome and not call.tries and (call.name, call.use) not in known and not known <= reached
+
+    def stopped_scopes(self) -> set[str | None]:
+        """The scopes that stop at an edit in each attempt. The last attempt may still be on its way there."""
+        latest = list(self.history.attempts.values())[-2:]
+        return {attempt.scope for attempt in latest if any(map(self._may_stop, attempt.calls))}
