@@ -27,8 +27,8 @@ from .scenario import KINDS, Json
 
 INTERPRETERS = Path(__file__).with_name("interpreters")
 POLL_INTERVAL = 0.02
-# The status with which an interpreter reports a start that would have replaced a kept job.
-REFUSED = 412
+# From the error of a start that would have replaced a kept job.
+REFUSAL = "is kept"
 FLAGS = [
     *(word for kind in KINDS for word in ("--route", f"/{kind}/{{key}} kind={kind}")),
     *("--state", "log", "--job-concurrency", "500", "--no-shedding", "--hang-timeout", "60"),
@@ -95,20 +95,18 @@ def started(first: Software) -> Iterator[Cluster]:
         yield cluster
 
 
-def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[str]:
-    """Repeats an order until it is committed, and returns the ledger. The model takes each commit for an order of its own."""
+def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[Json]:
+    """Repeats an order until it is committed, and returns the events of its reply. The model takes each commit for an order of its own."""
     ports = itertools.cycle([node.port for node in cluster.nodes])
 
-    def attempt() -> list[str]:
-        nonlocal commands
+    def attempt() -> list[Json]:
         response = request(next(ports), f"/{kind}/{key}", method="POST", body=json.dumps(commands))
-        if response.status == REFUSED:
-            commands = []
-            return attempt()
+        if response.status != 200 and REFUSAL in response.text:
+            return [{"type": "refused", "key": key, "do": commands}, *order(cluster, key, kind, [])]
         if response.status in UNAVAILABLE:
             raise http.client.HTTPException(f"{response.status} {response.text}")
         expect(response.status == 200, f"the order {commands} for {key}: {response.status} {response.text}")
-        return list(json.loads(response.text))
+        return [{"type": "reply", "key": key, "ledger": json.loads(response.text)}]
 
     return cluster.until(f"the order {commands} for {key}", attempt)
 
@@ -146,7 +144,7 @@ class Proxies:
         self.events = EventFile(cluster)
         self.pool = ThreadPoolExecutor(100)
         cluster.callback(self.pool.shutdown, wait=False, cancel_futures=True)
-        self.sent = dict[Future[list[str]], str]()
+        self.sent = list[Future[list[Json]]]()
         self.is_deploying = False
         self.disturbances = [self.pool.submit(self._kill, 0)] if faults is Faults.CHAOS else []
 
@@ -183,7 +181,7 @@ class Proxies:
         (self.folder / f"{key}.json").write_text(json.dumps(programs))
 
     def send(self, key: str, kind: str, commands: list[str]) -> None:
-        self.sent[self.pool.submit(order, self.cluster, key, kind, commands)] = key
+        self.sent.append(self.pool.submit(order, self.cluster, key, kind, commands))
 
     def release(self, token: str) -> None:
         (self.folder / token).touch()
@@ -194,8 +192,9 @@ class Proxies:
         for disturbance in filter(Future.done, self.disturbances):
             disturbance.result()
         # First, so that the file has all events that precede these replies.
-        replies = [{"type": "reply", "key": self.sent.pop(sent), "ledger": sent.result()} for sent in list(self.sent) if sent.done()]
-        return self.events.read() + replies
+        done = [*filter(Future.done, self.sent)]
+        self.sent = [sent for sent in self.sent if sent not in done]
+        return self.events.read() + [event for sent in done for event in sent.result()]
 
     def deploy(self) -> None:
         if not self.is_deploying:

@@ -271,28 +271,15 @@ const commands = {
   take: async (flow) => (await flow.takeUnreadSignals(jobOf(flow))).map(({ value }) => value),
 };
 
-async function runOrder(flow, order) {
-  const [entry, replies] = [newToken(), []];
+async function serve(flow, request, response) {
+  const [order, entry, replies] = [await json(request), newToken(), []];
   const hasJob = await flow.hasJob(jobOf(flow));
   const ledger = (await flow.log('ledger').last(1000)).map(({ value }) => value);
   const count = order.length > 0 && { count: await increment(flow) };
   for (const [verb, name] of order.map((command) => command.split(' '))) replies.push(await commands[verb](flow, name, `${entry}.${replies.length}`));
   const credits = programOf(flow).has_bank ? await flow.call(banks, flow.key, Statement()).catch(() => null) : [];
   record(flow, 'order', { do: order, replies, has_job: hasJob, release: RELEASE, credits, ...count }, entry);
-  // A refusal would otherwise come after this handler has returned.
-  if (order.includes('start')) await flow.commit();
-  return [...ledger, entry];
-}
-
-async function serve(flow, request, response) {
-  const order = await json(request);
-  try {
-    response.end(JSON.stringify(await runOrder(flow, order)));
-  } catch (error) {
-    if (!error.message.includes('is kept')) throw error;
-    note(flow, 'refused', { do: order });
-    response.writeHead(412).end();
-  }
+  response.end(JSON.stringify([...ledger, entry]));
 }
 
 function kind(name, { isStrict = false, handlesFailures = false, handlesUnread = false, markSteps = true } = {}) {

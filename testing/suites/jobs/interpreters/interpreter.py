@@ -371,29 +371,15 @@ async def serve(scope: Json, receive: Callable[[], Awaitable[Json]], send: Calla
     while has_more:
         message = await receive()
         body, has_more = body + message.get("body", b""), message.get("more_body", False)
-    flow, commands = entity(scope), json.loads(body)
-    try:
-        status, reply = 200, json.dumps(await run_order(flow, commands)).encode()
-    except funk_cluster.FunkError as error:
-        if "is kept" not in str(error):
-            raise
-        note(flow, "refused", do=commands)
-        status, reply = 412, b""
-    await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"%d" % len(reply))]})
-    await send({"type": "http.response.body", "body": reply})
-
-
-async def run_order(flow: AsyncEntity, commands: list[str]) -> list[str]:
-    entry = next(tokens)
+    flow, commands, entry = entity(scope), json.loads(body), next(tokens)
     has_job = await flow.has_job(job_of(flow))
     ledger = [each.value for each in await flow.log("ledger", str).read(limit=1000)]
     count = {"count": await increment(flow)} if commands else {}
     replies = [await obey(flow, command, f"{entry}.{index}") for index, command in enumerate(commands)]
     record(flow, "order", entry, do=commands, replies=replies, has_job=has_job, release=RELEASE, credits=await credits_of(flow), **count)
-    # A refusal would otherwise come after this handler has returned.
-    if "start" in commands:
-        await flow.commit()
-    return [*ledger, entry]
+    reply = json.dumps([*ledger, entry]).encode()
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(reply))]})
+    await send({"type": "http.response.body", "body": reply})
 
 
 async def run_job(job: AsyncJob) -> None:
