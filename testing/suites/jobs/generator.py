@@ -148,7 +148,8 @@ class Generator:
                 # A further read would show the job the changes that a `rewrite` must not miss.
                 operation = {"op": sort, "name": self.name("e"), "how": self.pick(self.effects | ({} if is_alone else {"add": 0}))}
             case "rewrite":
-                operation = self.rewrite(depth, may_wait)
+                # Without a step before it, a replay's read could see a change that is about to be discarded (W23).
+                return [self.step(failing=0), self.rewrite(depth, may_wait)]
             case "update":
                 operation = {"op": sort, "name": self.name("s"), "tries": ["add throw"] * self.chance(0.25) + ["add return"]}
             case "restart":
