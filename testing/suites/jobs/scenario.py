@@ -24,8 +24,8 @@ Two operations with the same `edit` stand for each other in the two releases: a 
   wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
   event      the same for the next event
   race       the same with `signals`, `events` and `steps`
-  effect     `name`, and `how` it acts outside any step: `write` and `add` as below, `commit` for a write that it commits at once,
-             or `send` and `call` to the bank of the same key
+  effect     `name`, and `how` it acts outside any step: `write` and `add` as below, or `send` and `call` to the bank of the same key.
+             `commit` sends and commits at once. It is equal in each attempt, which a new entry of the ledger would not be
   rewrite    `name` and `body`. It reads the counter, runs the body, and stores the successor of what it has read.
              Rust reads only in the update that stores
   catch      `body`, and `handler` for any error of a step but `GiveUp`
@@ -123,7 +123,7 @@ def _in_release(value: Any, release: int) -> Any:
 def programs(scenario: Json) -> list[Json]:
     """What an interpreter runs in each release. There a `limit` has its `name` and its numbers."""
     steps = sorted({operation["name"] for operation in operations(scenario["job"]) if operation["op"] == "step"})
-    has_bank = any(operation.get("how") in ("send", "call") for operation in operations(scenario["job"] + scenario.get("failed", [])))
+    has_bank = any(operation.get("how") in ("send", "commit", "call") for operation in operations(scenario["job"] + scenario.get("failed", [])))
     program = {"attempts": None, "failed": [], "keeps": False, "foreign": False, "variant": "work", **scenario, "world": None, "steps": steps, "has_bank": has_bank}
     return [_in_release(program, release) for release in RELEASES]
 

@@ -163,10 +163,10 @@ class Attempt {
     const { job } = this;
     const { how, name } = operation;
     const credit = Credit(`${this.#scope} ${name}`);
-    if (how === 'write' || how === 'commit') this.record('effect', { operation });
+    if (how === 'write') this.record('effect', { operation });
     else if (how === 'add') this.record('effect', { operation, count: await increment(job) });
     else this.note('effect', { operation });
-    if (how === 'send') job.send(banks, job.key, credit);
+    if (how === 'send' || how === 'commit') job.send(banks, job.key, credit);
     if (how === 'call' || how === 'commit') {
       await (how === 'call' ? job.call(banks, job.key, credit) : job.commit());
       this.note('done', { name });

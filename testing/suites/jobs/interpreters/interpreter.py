@@ -218,7 +218,8 @@ class Attempt:
             case "write":
                 self.record("effect", operation=operation)
             case "commit":
-                self.record("effect", operation=operation)
+                self.note("effect", operation=operation)
+                job.send(banks, job.key, credit)
                 await ready(job.commit())
                 self.note("done", name=operation["name"])
             case "add":
