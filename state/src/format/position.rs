@@ -60,6 +60,8 @@ pub(crate) struct Position {
     pub(crate) wait: Option<Point>,
     /// The fingerprints of the first explicit commits after both.
     pub(crate) commits: Vec<u64>,
+    /// The sum of what steps and waits have committed for the job's own code.
+    pub(crate) carried: Effects,
     /// The version of the code that has come so far.
     pub(crate) version: u32,
     /// Whether the job has parallel branches, which reach their steps in any order.

@@ -82,6 +82,8 @@ pub(crate) struct Tracker {
     commits_since_point: usize,
     /// The effects of all commits up to here, whichever attempt has made them.
     committed: Effects,
+    /// The sum of the changes that have come with the steps and waits of this attempt.
+    carried: Effects,
     has_read: bool,
     /// For each step, its errors when it was last called. For each wait, how often it was called before.
     step_uses: BTreeMap<String, u32>,
@@ -142,6 +144,22 @@ impl Tracker {
 
     /// Decides about the changes that a step or a wait would commit.
     pub(crate) fn arrive(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
+        let was_parallel = self.position.is_parallel && arrival.is_ordered;
+        let mut verdict = self.compare(arrival, effects)?;
+        // Which of several parallel steps carries a change differs between attempts, and an earlier attempt may have held it back.
+        let has_repeated_all = self.position.carried.since(self.carried) == Effects::NONE;
+        if was_parallel && has_repeated_all && !self.is_replaying {
+            verdict = Verdict::Commit;
+        }
+        self.carried.include(effects);
+        if verdict == Verdict::Commit && effects != Effects::NONE {
+            self.position.carried.include(effects);
+            self.is_changed = true;
+        }
+        Ok(verdict)
+    }
+
+    fn compare(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
         let name = arrival.name.to_owned();
         let uses = match arrival.is_wait {
             true => {

@@ -81,3 +81,21 @@ fn w25_a_job_runs_again_rather_than_overwrite_a_change() {
     );
     proxy.value("k").is(200, "b");
 }
+
+#[test]
+fn w23_a_change_that_first_comes_with_the_retry_of_a_parallel_step_is_committed_once() {
+    let scratch = Scratch::new("state-positions-parallel");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    request(&proxy, "k", &["PUT /jobs/a?backoff=0.01"], 200);
+    for (number, value) in [("1", None), ("2", Some("once")), ("3", Some("twice"))] {
+        let mut job = attempt(&proxy, number, None);
+        if let Some(value) = value {
+            job.put(value).is(204, "");
+        }
+        for step in ["/steps/a?errors=true", "/steps/b?errors=true"] {
+            job.state("POST", step).is(201, "");
+        }
+        job.respond(500, "");
+    }
+    proxy.value("k").is(200, "once");
+}
