@@ -209,6 +209,24 @@ funk::declare_mutants! {
     UnreadSignalUnreported = "unread-signal-unreported",
     /// A job ends although an event has come with `ensure_job` after its last wait (rule W15).
     LateEventStranded = "late-event-stranded",
+    /// `start_job` and `ensure_job` discard the steps of a kept job (rule W14).
+    StartDiscardsKeptJob = "start-discards-kept-job",
+    /// A start that was queued during a compensation replaces a job that is to be kept (rule W14).
+    SuccessorDiscardsKeptJob = "successor-discards-kept-job",
+    /// A second start replaces a job without its compensation (rule W14).
+    ReplacedJobUncompensated = "replaced-job-uncompensated",
+    /// A job is kept although the handler of its failure has undone its steps (rule W14).
+    CompensatedJobKept = "compensated-job-kept",
+    /// Kept jobs do not count towards the jobs of their entity (rule W14).
+    KeptJobsUncounted = "kept-jobs-uncounted",
+    /// Only the unread signals of strict kinds raise the condition (rule W15).
+    OnlyStrictKindsReport = "only-strict-kinds-report",
+    /// An expiry erases kept jobs, compensations and unread signals (rule W27).
+    ExpiryErasesJobs = "expiry-erases-jobs",
+    /// An expiry also stops the jobs that were started or resumed after its time (rule W27).
+    ExpiryStopsLaterJobs = "expiry-stops-later-jobs",
+    /// A job runs although an import has not written all its rows (rule W28).
+    HalfImportedJobRuns = "half-imported-job-runs",
     /// A signal wakes a job only if its earlier code has waited for it (rule W16).
     NewSignalWakesNobody = "new-signal-wakes-nobody",
     /// The version under which a job began is not stored (rule W16).
@@ -457,6 +475,24 @@ funk::declare_mutants! {
     RepairIgnoresRevision = "repair-ignores-revision",
     /// A job that has finished further steps keeps its revision (rule W22).
     RevisionOmitsSteps = "revision-omits-steps",
+    /// The first attempt gets the original error of a step, and later ones the stored copy (rule W6).
+    FirstErrorDiffers = "first-error-differs",
+    /// A replay commits the changes that precede a stored step or wait (rule W23).
+    ReplayedChangeRepeats = "replayed-change-repeats",
+    /// A replay repeats an explicit commit (rule W23).
+    ReplayedCommitRepeats = "replayed-commit-repeats",
+    /// An explicit commit after the job's last step or wait is repeated (rule W23).
+    LastCommitRepeats = "last-commit-repeats",
+    /// The commits of a job that continues from saved progress are taken for repeats (rule W23).
+    SavedProgressDiscarded = "saved-progress-discarded",
+    /// An attempt that leaves the job's path continues without the commits that it has discarded (rule W23).
+    DiscardedCommitLost = "discarded-commit-lost",
+    /// The calls outside steps get other keys after each wait (rule W24).
+    ReplayedCallRepeats = "replayed-call-repeats",
+    /// A job begins a new step or wait although it has not reached its last stored step (rule W26).
+    RenamedStepRunsAgain = "renamed-step-runs-again",
+    /// A new version lets a new wait take the events of later rounds (rule W26).
+    NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
 }

@@ -45,9 +45,9 @@ pub(super) async fn change_job(
     let was_running = blob.has_job(job);
     blob.change_job(job, change).await?;
     match change {
-        JobChange::Ensure(_) if was_running => {}
-        JobChange::Start(_) | JobChange::Ensure(_) => trace.store(blob, &trace::job(job))?,
+        JobChange::Ensure(_) if was_running || !blob.has_job(job) => {}
         JobChange::Cancel => Trace::default().store(blob, &trace::job(job))?,
+        _ => trace.store(blob, &trace::job(job))?,
     }
     blob.check().map(|()| Reply::Done)
 }
@@ -77,6 +77,14 @@ impl JobOrder {
     }
 }
 
+pub(super) fn caller(reports_errors: bool, is_in_try: bool) -> Caller {
+    match (reports_errors, is_in_try) {
+        (false, _) => Caller::Plain,
+        (true, false) => Caller::Job,
+        (true, true) => Caller::Urgent,
+    }
+}
+
 impl Step {
     /// `is_in_try` says whether it comes from the running try of a step.
     pub(super) async fn apply(
@@ -99,11 +107,7 @@ impl Step {
                 has_tries,
                 limit,
             } => {
-                let caller = match (reports_errors, is_in_try) {
-                    (false, _) => Caller::Plain,
-                    (true, false) => Caller::Job,
-                    (true, true) => Caller::Urgent,
-                };
+                let caller = caller(reports_errors, is_in_try);
                 return Ok(
                     match blob
                         .begin_step(job, &name, caller, limit.as_deref())
@@ -143,11 +147,8 @@ impl Step {
                 awaited,
                 until,
                 is_polled,
-                skipped,
+                ..
             } => {
-                if let Some(count) = skipped {
-                    job.skip_events(&name, count);
-                }
                 let is_race = matches!(awaited, Awaited::Race(_));
                 return Ok(match blob.poll_wait(job, &name, awaited, until).await? {
                     Waited::Received(source, value) if is_race => Reply::Json(
@@ -169,7 +170,9 @@ impl Step {
             Self::AbandonWait => job.abandon_wait(),
             Self::Suspend => return job.suspend().map(|()| SUSPENDED),
             Self::SetResult(result) => blob.set_result(job, result).await?,
-            Self::Keep { if_exhausted } => blob.keep_steps(job, if_exhausted).await?,
+            // The owner keeps such a job unasked.
+            Self::Keep { if_exhausted: true } => {}
+            Self::Keep { .. } => blob.keep_steps(job)?,
             Self::Version(_) | Self::LeavePlace(_) => unreachable!("these take no lock"),
             Self::GiveUp {
                 reason,

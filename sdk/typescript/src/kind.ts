@@ -8,7 +8,7 @@ import { repetition, type Entity, type Repeat, type UnreadSignal } from './entit
 import { FunkError, isForClient } from './error.js';
 import { reading } from './failures.js';
 import { makeNodeHandler, ownership, serveFetch, serveNode, verify, type AnyHeaders, type FastifyLike, type Next } from './handlers.js';
-import { logIfIgnored } from './ignored.js';
+import { reportIfIgnored } from './ignored.js';
 import type { Job, JobOptions } from './job.js';
 import type { Key } from './keys.js';
 import type { Message, MessageType, Rejection } from './messages.js';
@@ -204,7 +204,8 @@ export class Kind<T = unknown> {
   /**
    * Continues each job that has failed for good, with its steps, and is retried without end.
    *
-   * Without it, a job that has run out of attempts is kept for `resumeJob`. One that has given up or was aborted just ends.
+   * A job that has run out of attempts is kept for `resumeJob`, unless the handler runs a step or changes something. One that has given up
+   * or was aborted is kept only by `keepSteps`.
    */
   onJobFailed(handler: (job: Job<T>, reason: string) => unknown): this {
     if (this.definition.onJobFailed) throw new TypeError(`the kind ${this.name} has two handlers for failed jobs; use one, which can read job.jobName`);
@@ -243,7 +244,7 @@ export class Kind<T = unknown> {
       this.definition.handler('message', message.type);
       return call(running.getStore(), this.name, this.definition.checkKey(key), message, options);
     };
-    return logIfIgnored(run());
+    return reportIfIgnored(run());
   }
 
   /**

@@ -147,22 +147,20 @@ async function classify(job) {
     job.setResult([error instanceof Busy, ...runsOf(job), message]);
   }
 }
-for (const kind of [trials, lenient]) kind.job('classify', classify);
+lenient.job('classify', classify);
 
 trials.job('large-cause', (job) => job.step('call', () => fail(new Error('outer', { cause: Object.assign(new GiveUp('no card'), { a: 'x'.repeat(1500), b: 'x'.repeat(1500) }) }))));
 
-for (const kind of [trials, lenient]) {
-  kind.job('leftover', async (job) => {
-    const events = new EventEmitter();
-    let left;
-    const count = await job.step('start', (...parameters) => {
-      left = once(events, 'stored').then(() => add(job, 1)).catch(({ status }) => status);
-      return parameters.length;
-    });
-    events.emit('stored');
-    job.setResult([count, await left]);
+lenient.job('leftover', async (job) => {
+  const events = new EventEmitter();
+  let left;
+  const count = await job.step('start', (...parameters) => {
+    left = once(events, 'stored').then(() => add(job, 1)).catch(({ status }) => status);
+    return parameters.length;
   });
-}
+  events.emit('stored');
+  job.setResult([count, await left]);
+});
 
 /** Only the third try of shipping succeeds. The step after it stores its error, which must not fail the resumed job. */
 async function chargeAndShip(job) {
@@ -213,10 +211,11 @@ guarded.job('unmarked', async (job) => {
   job.setResult([runsOf(job), await job.begun('plain'), await job.begun('never')]);
 }, { markSteps: false });
 
-// The second attempt reaches a stored step after a new one that was retried.
+// The second attempt reaches a stored step after a new one that was retried. Only a job with parallel steps may do that.
 guarded.job('reordered', async (job) => {
   if (runsOf(job).length > 0) await job.step('new', () => credit(job, 'new'), { backoff: 0.001 });
-  await job.step('stored', () => runsOf(job).push('stored'));
+  const beside = runsOf(job).length === 0 && job.step('beside', () => {});
+  await Promise.all([beside, job.step('stored', () => runsOf(job).push('stored'))]);
   if (runsOf(job).length === 1) throw new Busy();
   job.setResult(runsOf(job));
 }, { markSteps: false });

@@ -27,6 +27,8 @@ from .scenario import KINDS, Json
 
 INTERPRETERS = Path(__file__).with_name("interpreters")
 POLL_INTERVAL = 0.02
+# From the error of a start that would have replaced a kept job.
+REFUSAL = "is kept"
 FLAGS = [
     *(word for kind in KINDS for word in ("--route", f"/{kind}/{{key}} kind={kind}")),
     *("--state", "log", "--job-concurrency", "500", "--no-shedding", "--hang-timeout", "60"),
@@ -93,16 +95,18 @@ def started(first: Software) -> Iterator[Cluster]:
         yield cluster
 
 
-def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[str]:
-    """Repeats an order until it is committed, and returns the ledger. The model takes each commit for an order of its own."""
+def order(cluster: Cluster, key: str, kind: str, commands: list[str]) -> list[Json]:
+    """Repeats an order until it is committed, and returns the events of its reply. The model takes each commit for an order of its own."""
     ports = itertools.cycle([node.port for node in cluster.nodes])
 
-    def attempt() -> list[str]:
+    def attempt() -> list[Json]:
         response = request(next(ports), f"/{kind}/{key}", method="POST", body=json.dumps(commands))
+        if response.status != 200 and REFUSAL in response.text:
+            return [{"type": "refused", "key": key, "do": commands}, *order(cluster, key, kind, [])]
         if response.status in UNAVAILABLE:
             raise http.client.HTTPException(f"{response.status} {response.text}")
         expect(response.status == 200, f"the order {commands} for {key}: {response.status} {response.text}")
-        return list(json.loads(response.text))
+        return [{"type": "reply", "key": key, "ledger": json.loads(response.text)}]
 
     return cluster.until(f"the order {commands} for {key}", attempt)
 
@@ -140,7 +144,7 @@ class Proxies:
         self.events = EventFile(cluster)
         self.pool = ThreadPoolExecutor(100)
         cluster.callback(self.pool.shutdown, wait=False, cancel_futures=True)
-        self.sent = dict[Future[list[str]], str]()
+        self.sent = list[Future[list[Json]]]()
         self.is_deploying = False
         self.disturbances = [self.pool.submit(self._kill, 0)] if faults is Faults.CHAOS else []
 
@@ -148,19 +152,27 @@ class Proxies:
         crash(self.cluster.nodes[index])
         self.cluster.start(self.cluster.nodes[index])
 
+    def _cluster_version(self) -> int:
+        status = self.cluster.until("the status", lambda: self.cluster.attempt("status", "--json").stdout)
+        return int(json.loads(status)["cluster_version"])
+
     def _deploy(self, earlier: list[Future[None]]) -> None:
         for disturbance in earlier:
             disturbance.result()
         if self.faults is Faults.NONE:
             return
+        is_upgrade = self.cluster.funk != self.second.funk
         self.second.install(self.cluster, 2)
         if self.faults is Faults.OUTAGE:
             crash(*self.cluster.nodes)
             self.cluster.start(*self.cluster.nodes)
             return
+        version = self._cluster_version()
         self.cluster.rolling_restart()
         if self.faults is Faults.CHAOS:
             self._kill(1)
+        elif is_upgrade:
+            self.cluster.until("the new protocol version", lambda: self._cluster_version() > version)
 
     def now(self) -> float:
         return time.monotonic()
@@ -169,7 +181,7 @@ class Proxies:
         (self.folder / f"{key}.json").write_text(json.dumps(programs))
 
     def send(self, key: str, kind: str, commands: list[str]) -> None:
-        self.sent[self.pool.submit(order, self.cluster, key, kind, commands)] = key
+        self.sent.append(self.pool.submit(order, self.cluster, key, kind, commands))
 
     def release(self, token: str) -> None:
         (self.folder / token).touch()
@@ -180,8 +192,9 @@ class Proxies:
         for disturbance in filter(Future.done, self.disturbances):
             disturbance.result()
         # First, so that the file has all events that precede these replies.
-        replies = [{"type": "reply", "key": self.sent.pop(sent), "ledger": sent.result()} for sent in list(self.sent) if sent.done()]
-        return self.events.read() + replies
+        done = [*filter(Future.done, self.sent)]
+        self.sent = [sent for sent in self.sent if sent not in done]
+        return self.events.read() + [event for sent in done for event in sent.result()]
 
     def deploy(self) -> None:
         if not self.is_deploying:
@@ -196,6 +209,9 @@ class Proxies:
 
     def listed(self) -> dict[str, set[str]]:
         return {state: {job["key"] for job in listed_jobs(self.cluster, "--state", state)} for state in ("failed", "unread")}
+
+    def cancel_waiting_jobs(self, kind: str) -> None:
+        self.cluster.ask("state", "cancel", "--state", "waiting", "--kind", kind, "--allow-unknown")
 
     def limits(self) -> list[Json]:
         return _listing(self.cluster, "limits")

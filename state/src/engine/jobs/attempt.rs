@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::errors::Errors;
 use super::places::Places;
+use super::position::{Halt, Tracker};
 use super::record::Failed;
 use super::waits::PendingWait;
 use crate::format::steps::{Begun, StoredError};
@@ -47,6 +48,7 @@ pub struct Due {
 pub(crate) struct AttemptState {
     pub(crate) errors: Errors,
     pub(crate) places: Places,
+    pub(crate) tracker: Tracker,
     /// The steps and waits that have yielded their result.
     used: BTreeSet<String>,
     /// The number of each try that runs.
@@ -59,6 +61,8 @@ pub(crate) struct AttemptState {
     first_failure: Option<String>,
     /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
     losers: BTreeSet<String>,
+    /// The steps of all races that have been pending.
+    raced: BTreeSet<String>,
     /// How many waits for events of each name have ended.
     event_counts: BTreeMap<String, u32>,
     /// The version of the job's code, until it is stored (rule W16).
@@ -68,6 +72,16 @@ pub(crate) struct AttemptState {
     /// What an error of the attempt means, and the reason if that ends the job.
     verdict: (Failed, Option<String>),
     is_suspended: bool,
+    halt: Option<Halt>,
+}
+
+impl From<Tracker> for AttemptState {
+    fn from(tracker: Tracker) -> Self {
+        Self {
+            tracker,
+            ..Self::default()
+        }
+    }
 }
 
 /// Names.
@@ -183,6 +197,7 @@ impl AttemptState {
         if self.has_permit && !self.running.contains_key(step) && !self.is_used(step) {
             self.has_permit = false;
             self.running.insert(step.to_owned(), 1);
+            self.tracker.note_finished(step);
         }
     }
 
@@ -246,6 +261,21 @@ impl AttemptState {
         !self.running.is_empty() || self.has_permit
     }
 
+    /// Whether a try that was begun here is running.
+    pub(crate) fn has_begun_tries(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// Whether a step or a wait is running or pending.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.has_begun_tries() || !self.backoffs.is_empty() || self.wait.is_some()
+    }
+
+    /// Whether a race has started the step. A loser may still ask to begin after the race has ended.
+    pub(crate) fn is_raced(&self, step: &str) -> bool {
+        self.raced.contains(step)
+    }
+
     /// Whether the job's next commit must store something that the attempt has only noted.
     pub(crate) fn has_unstored(&self) -> bool {
         !self.errors.unstored().is_empty()
@@ -277,6 +307,7 @@ impl AttemptState {
             self.wait().is_none_or(|own| own.name == wait.name),
             "W8: an attempt has one wait at a time"
         );
+        self.raced.extend(wait.steps().map(str::to_owned));
         let due_ms = wait.deadline.until_ms;
         self.wait = Some(Pending::new(wait, due_ms));
     }
@@ -358,6 +389,15 @@ impl AttemptState {
         self.is_suspended
     }
 
+    /// The owner ends the attempt. That overrides what the program makes of it.
+    pub(crate) fn halt(&mut self, why: Halt) {
+        self.halt.get_or_insert(why);
+    }
+
+    pub(crate) fn halted(&self) -> Option<&Halt> {
+        self.halt.as_ref()
+    }
+
     /// Classifies the error with which the attempt will end, unless the job is to end for good.
     pub(crate) fn classify(&mut self, how: Failed) {
         debug_assert!(!how.is_final(), "a final failure has a reason");
@@ -379,12 +419,15 @@ impl AttemptState {
     }
 
     pub(crate) fn failure(&self) -> Failed {
-        self.verdict.0
+        match self.halt {
+            Some(_) => Failed::Excusably,
+            None => self.verdict.0,
+        }
     }
 
     /// Why the job is not to be retried, if it is not.
     pub(crate) fn final_reason(&self) -> Option<&str> {
-        self.verdict.1.as_deref()
+        self.verdict.1.as_deref().filter(|_| self.halt.is_none())
     }
 
     /// The handler has returned, or was dropped.
@@ -434,6 +477,13 @@ mod tests {
         let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
         assert_eq!(unstored, [("b".to_owned(), 0)]);
         assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
+    }
+
+    #[test]
+    fn w26_a_loser_that_begins_after_its_race_still_belongs_to_it() {
+        let mut state = racing();
+        state.end_wait(Some("a"));
+        assert!(state.is_raced("b") && !state.is_raced("c"));
     }
 
     #[test]

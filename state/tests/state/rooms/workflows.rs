@@ -79,7 +79,7 @@ fn w6_caught_errors_come_back_with_their_types_and_their_steps_do_not_run() {
             effects(4).await,
             [
                 "card",
-                "TimedOut, no, false",
+                "TimedOut, no, true",
                 "TimedOut, no, true",
                 "retried"
             ]
@@ -127,7 +127,9 @@ fn w7_progress_resets_the_attempts_of_a_job() {
         let world = World::with(rooms).await;
         program(async |job| {
             let done = EFFECTS.with_borrow(Vec::len);
-            succeed(&job, &done.to_string()).await?;
+            for round in 0..=done {
+                succeed(&job, &round.to_string()).await?;
+            }
             if done < 5 {
                 Err("again".into())
             } else {
@@ -275,7 +277,12 @@ fn w8_a_signal_between_a_wait_and_its_suspension_wakes_the_job() {
             .change("a", async |mut room| {
                 // Meanwhile the attempt ends, so the signal cannot wake it.
                 sleep(300).await;
-                assert!(room.signal_job("order", "go", &1).await.unwrap());
+                assert!(
+                    room.signal_job("order", "go", &1)
+                        .await
+                        .unwrap()
+                        .is_accepted()
+                );
             })
             .await;
         locking.await.unwrap().unwrap();
@@ -323,7 +330,12 @@ fn w9_events_reach_a_job_that_starts_itself_anew_once_and_in_order() {
                         room.start_job("order");
                     }
                     room.ensure_job("order");
-                    assert!(room.send_event("order", "item", &event).await.unwrap());
+                    assert!(
+                        room.send_event("order", "item", &event)
+                            .await
+                            .unwrap()
+                            .is_accepted()
+                    );
                 }
             })
             .await;

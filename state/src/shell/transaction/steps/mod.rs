@@ -10,6 +10,7 @@
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
+//! | [`position`] | how far a job's code has come |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`tickets`] | queues and admits limited steps |
 //! | [`results`] | begins and finishes steps |
@@ -25,6 +26,7 @@ mod mailboxes;
 mod orders;
 mod outcomes;
 pub(crate) mod permits;
+pub(crate) mod position;
 pub(crate) mod replay;
 pub(crate) mod results;
 pub(crate) mod signals;
@@ -43,7 +45,9 @@ use super::attempt::Attempt;
 use crate::engine::Hold;
 use crate::format::keys::successor;
 use crate::format::record::{BYTES_VERSION, State};
-use crate::format::steps::{EXHAUSTED, FAILURE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of};
+use crate::format::steps::{
+    EXHAUSTED, FAILURE, OVERDUE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of,
+};
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
@@ -95,7 +99,7 @@ impl Reader<'_> {
 
     /// The version under which a job with so many rows began (rule W16). `None` if its code has stored nothing yet.
     pub(crate) async fn version(&self, job: &str, rows: u64) -> Result<Option<u32>, Error> {
-        const WITHOUT_CODE: [&str; 4] = [FAILURE, RESUMED, EXHAUSTED, RETRY];
+        const WITHOUT_CODE: [&str; 5] = [FAILURE, RESUMED, EXHAUSTED, RETRY, OVERDUE];
         let stored = self.job_json(job, VERSION).await?;
         if stored.is_some() || rows > WITHOUT_CODE.len() as u64 {
             return Ok(stored.or(Some(1)));
@@ -139,7 +143,7 @@ impl Steps<'_> {
     async fn get_own(&self, attempt: &Attempt, item: &str) -> Result<Option<State>, Error> {
         if lock(&attempt.stored).lacks(item) {
             self.view()
-                .note_missing(&map_of(&attempt.name), item.as_bytes());
+                .note_existence(&map_of(&attempt.name), item.as_bytes(), false);
             return Ok(None);
         }
         self.get(&attempt.name, item).await
@@ -187,6 +191,7 @@ impl Steps<'_> {
 
     fn check_usable(&self, attempt: &Attempt, name: &str) -> Result<(), Error> {
         self.check_current(attempt)?;
+        attempt.check_running()?;
         attempt.check_unused(name)
     }
 
