@@ -33,6 +33,7 @@ fn main() -> ExitCode {
     let (asked, searches) = (std::env::args().nth(1).unwrap_or_default(), searches());
     if let Ok(seed) = asked.parse() {
         let Err(failure) = leases::trace::follow(seed, true) else {
+            println!("seed {seed}: the engine follows the model");
             return ExitCode::SUCCESS;
         };
         println!("{}", failure.violation);
