@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 
 import pytest
-from forks import Runs, plain, reverted
-from funk_cluster import JobFailed, Kind, transaction
+from forks import Runs, plain, reverted, seats
+from funk_cluster import FunkError, JobFailed, Kind, transaction
 from funk_cluster.testing import start
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -67,6 +67,28 @@ def test_changes_messages_and_calls_outside_steps_take_effect_once(key: str) -> 
 def test_a_job_overwrites_no_change_that_it_has_not_seen_and_cannot_catch_that(key: str, kind: Kind[dict[str, int]]) -> None:
     run(key, "overwrite", attempts=1, kind=kind)
     assert (value(key, kind), plain.call_sync(key, Runs())) == ({"meanwhile": 1, "packed": 1}, ["went on"])
+
+
+def test_a_second_start_compensates_the_first_job(key: str) -> None:
+    for starts in (1, 2):
+        with transaction(key, kind=seats) as seat:
+            seat.start_job("book")
+        while plain.call_sync(key, Runs()).count("reserve") < starts:
+            time.sleep(0.02)
+    assert plain.call_sync(key, Runs()) == ["reserve", "release", "reserve"]
+
+
+def test_only_a_cancellation_discards_a_kept_job(key: str) -> None:
+    with pytest.raises(JobFailed):
+        run(key, "raise-thread:TimeoutError")
+    with transaction(key, kind=plain) as entity:
+        entity.ensure_job("raise-thread:TimeoutError")
+        assert not entity.has_job("raise-thread:TimeoutError")
+    with pytest.raises(FunkError, match="resume_job"):
+        run(key, "raise-thread:TimeoutError")
+    with transaction(key, kind=plain) as entity:
+        entity.cancel_job("raise-thread:TimeoutError")
+        entity.start_job("raise-thread:TimeoutError")
 
 
 @pytest.mark.long

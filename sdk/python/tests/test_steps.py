@@ -160,9 +160,9 @@ def test_steps_that_the_job_has_cancelled_do_not_run_again(key: str) -> None:
 
 
 @pytest.mark.usefixtures("outside")
-def test_stored_outcomes_take_no_request_but_still_commit_changes_count_events_and_use_up_their_names(key: str) -> None:
+def test_stored_outcomes_take_no_request_and_repeat_no_change_but_still_count_events_and_use_up_their_names(key: str) -> None:
     with transaction(key, kind=flows) as flow:
         flow.start_job("replayed", attempts=2, backoff=0.01)
     *notes, failure = noted(key, 4)
-    assert notes == ["True [255, 'é', None, 1]", "False [255, 'é', None, 1]", "event 2"]
+    assert notes == ["True [255, 'é', None, 1]", "event 2", "False [255, 'é', None, 1]"]
     assert '"small" twice' in failure

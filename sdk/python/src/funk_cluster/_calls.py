@@ -1,6 +1,7 @@
 """Calls of other entities: through which URL, with which idempotency key, and when they are retried."""
 
 import random
+import sys
 import time
 import uuid
 from collections.abc import Callable
@@ -67,4 +68,10 @@ def _cause(session: "Session") -> dict[str, str] | None:
         return None
     if session.caller == "job" and (step := _running.origin().step):
         return {"funk-derive": "true", "funk-step": step.id}
-    return {"funk-derive": "true"} if session.has_cause else None
+    return {"funk-derive": "true"} if session.has_cause and not _is_cleaning_up(session) else None
+
+
+def _is_cleaning_up(session: "Session") -> bool:
+    """Whether a job is handling its own stop. Its URL has expired, and no other attempt makes such a call in its place."""
+    error = sys.exception()
+    return session.cancelled.is_set() and error is not None and (isinstance(error, FunkError) or not isinstance(error, Exception))

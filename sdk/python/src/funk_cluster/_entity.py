@@ -258,7 +258,8 @@ class BaseEntity(View[V]):
         A running job that this replaces is first compensated by `on_job_failed`, if the kind has that. For a kept job the transaction fails:
         call `resume_job`, or `cancel_job` first.
         """
-        self._start_job(name, retry_policy({"attempts": attempts, "backoff": backoff, "max_backoff": max_backoff}))
+        policy, kind = retry_policy({"attempts": attempts, "backoff": backoff, "max_backoff": max_backoff}), self._session.kind
+        self._start_job(name, policy | {"compensate": "true"} if kind and kind._on_job_failed else policy)
 
     def ensure_job(self, name: str, **retries: Unpack[Retries]) -> None:
         """Starts a job as `start_job` does, unless it is running or kept."""

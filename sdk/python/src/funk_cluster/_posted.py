@@ -154,7 +154,6 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
     version, marks_steps = kind._job_options(name)
     first_version = await _first_version(session, header("funk-job-version"), version)
     if not (handler := kind._on_job_failed if failure else own):
-        session.write("PUT", "/keep?exhausted=true")
         return
     if earlier := _attempts.get((kind.name, session.key, name)):
         with suppress(TimeoutError):

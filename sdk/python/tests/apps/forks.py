@@ -1,4 +1,4 @@
-"""Jobs that leave steps unawaited, raise unusual errors, or act outside their steps. The kind has no option and no failure handler."""
+"""Jobs that leave steps unawaited, raise unusual errors, or act outside their steps. The kinds have no `strict_jobs`."""
 
 import asyncio
 import sys
@@ -13,7 +13,8 @@ from funk_cluster import AsyncEntity, AsyncJob, Call, FunkError, Job, Kind
 plain = Kind("plain", dict[str, int])
 # Its values may be reverted, so a write needs to know the stored version.
 reverted = Kind("reverted", dict[str, int], version=2, migrate=lambda _, old: old, revert=lambda new: new)
-KINDS = [plain, reverted]
+seats = Kind("seat", dict[str, int])
+KINDS = [plain, reverted, seats]
 # What has run, whether it was committed or not, by key.
 runs: defaultdict[str, list[str]] = defaultdict(list)
 pool = ThreadPoolExecutor()
@@ -154,3 +155,15 @@ def overwrite(job: Job[dict[str, int]]) -> None:
     with suppress(FunkError):
         job.commit()
     runs[job.key].append("went on")
+
+
+@seats.job("book")
+async def book(job: AsyncJob[dict[str, int]]) -> None:
+    await job.step("reserve", lambda _: runs[job.key].append("reserve"))
+    await job.wait_for("pay")
+
+
+@seats.on_job_failed
+async def release(job: AsyncJob[dict[str, int]], _: str) -> None:
+    if await job.begun("reserve"):
+        await job.step("release", lambda _: runs[job.key].append("release"))

@@ -146,7 +146,8 @@ async def task(cart: AsyncEntity) -> None:
 
 @carts.job("idle")
 async def idle(cart: AsyncEntity) -> None:
-    await notes.call(cart.key, Note(f"started in {os.getpid()}"))
+    # Without a key of its own, the call would take effect once in all attempts.
+    await notes.call(cart.key, Note(f"started in {os.getpid()}"), idempotency_key=str(os.getpid()))
     await asyncio.Future()
 
 

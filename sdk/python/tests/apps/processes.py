@@ -236,11 +236,13 @@ async def replayed(job: AsyncJob) -> None:
     large = await job.step("large", lambda _: b"\xff" * 300_000, bytes)
     outcomes = [large[-1], await job.update_once("small", lambda _: "é"), await job.wait_for("late", timeout=0), await job.next_event("item")]
     await job.step("reserve", Hold, Hold)
-    job.log("notes", str).append(f"{has_waited.is_set()} {outcomes}")
+    seen = f"{has_waited.is_set()} {outcomes}"
+    job.log("notes", str).append(seen)
     await job.step("commits", lambda _: None)
     if job.attempt == 1:
         raise ConnectionError
     await job.rollback()
     job.log("notes", str).append(f"event {await job.next_event('item')}")
+    job.log("notes", str).append(seen)
     await job.commit()
     await job.step("small", lambda _: None)
