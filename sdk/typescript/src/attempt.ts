@@ -132,6 +132,11 @@ export class Attempt {
     return caller && !caller.transaction.isClosed ? caller.transaction : this.session.own;
   }
 
+  /** Once the handler has returned, the job's own changes belong to its end. Each attempt makes them again. */
+  #holdsChanges(caller: Try | undefined): boolean {
+    return this.#hasReturned && !caller;
+  }
+
   /** Aborts when the calling code is to stop. */
   get signal(): AbortSignal {
     return this.caller?.cancelled ?? this.session.controller.signal;
@@ -252,7 +257,7 @@ export class Attempt {
   async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean, contest?: Contest): Promise<void> {
     const { session } = this;
     // Asking would commit the handler's last changes.
-    const mustWait = () => session.own.isLocked && this.#hasReturned && !caller;
+    const mustWait = () => session.own.isLocked && this.#holdsChanges(caller);
     const canContinue = () => {
       if (this.#failure || cancel?.aborted) return true;
       if (!mustWait()) return this.#due.has(name) || !!isDecided?.();
@@ -307,9 +312,10 @@ export class Attempt {
     this.#steps.add(plan.name);
     try {
       // Another branch may have been using the proxy when this step was called.
-      const stored = this.#replay.result(plan.name);
+      const stored = this.#transactionOf(this.caller).isEmpty ? this.#replay.result(plan.name) : undefined;
       while (stored && (await this.session.awaitCalls()));
-      const result = await (stored && this.#canReplay() ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan) : this.#runTries(plan));
+      // The changes since the call must not go along with a stored step, because the owner would discard them (rule W23).
+      const result = await (stored && !this.#failure ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan) : this.#runTries(plan));
       this.#replay.noteEnded('steps', plan.name);
       return result;
     } finally {
@@ -384,7 +390,7 @@ export class Attempt {
     const { session, setup } = this;
     const { name, limit } = plan;
     const query = `?errors=true&tries=true${limit ? `&${limit}` : ''}`;
-    const begin = () => session[isFirst ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
+    const begin = () => session[isFirst && !this.#holdsChanges(caller) ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
     this.#due.forget(name);
     const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
     if (begun.status === PENDING) return 'pending';
@@ -497,7 +503,7 @@ export class Attempt {
     let reply = (this.#canReplay() && this.#replay.wait(resource, name)) || undefined;
     try {
       this.#due.forget(WAIT);
-      reply ??= await this.#send(() => session.wait(this.#transactionOf(caller), path, body), cancel);
+      reply ??= await this.#send(() => session[this.#holdsChanges(caller) ? 'askAgain' : 'wait'](this.#transactionOf(caller), path, body), cancel);
       for (let isDecided; reply.status === PENDING; ) {
         contest?.release();
         await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()), contest);

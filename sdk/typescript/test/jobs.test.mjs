@@ -94,6 +94,12 @@ for (const job of FORGETFUL_JOBS) {
   });
 }
 
+test('a change after steps that nothing awaits takes effect once', async () => {
+  const parcel = create('parcel');
+  await parcel.start('last-change', { attempts: 3, backoff: 0.001 });
+  assert.deepEqual([await parcel.result('last-change'), await parcel.notes()], [null, ['figs', 'tea', 'done']]);
+});
+
 test('an error that the job awaits later is handled', async () => {
   assert.deepEqual(await create('parcel').run('late'), ['no carrier for tea', 'no carrier for rice']);
 });

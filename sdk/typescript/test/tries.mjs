@@ -94,11 +94,11 @@ trials.job('hang', async (job) => {
   job.setResult([winner ?? 'timeout', await late]);
 });
 
-// The job's own code has the lock when the race times out.
+// The job's own code has the lock when the race times out. On a slow machine its read is still in flight then, and fails.
 trials.job('locked', async (job) => {
   const events = new EventEmitter();
   const loser = (id, signal) => events.emit('begun') && once(signal, 'abort');
-  void once(events, 'begun').then(() => job.get());
+  void once(events, 'begun').then(() => job.get()).catch(() => {});
   job.setResult((await job.race('race', { steps: { loser }, timeout: { after: 0.2 } })) ?? 'timeout');
 });
 

@@ -28,6 +28,13 @@ const forgetful = {
 export const FORGETFUL_JOBS = Object.keys(forgetful);
 for (const [name, handler] of Object.entries(forgetful)) parcels.job(name, handler);
 
+// Its last change follows a step that fails, a stored one, and one that begins after the handler has returned.
+parcels.job('last-change', (job) => {
+  ['tea', 'figs'].forEach((item) => ship(job, item));
+  void job.step('pack', () => {}).then(() => job.step('label', () => {}));
+  note(job, 'done');
+});
+
 parcels.job('late', async (job) => {
   const [direct, wrapped] = [ship(job, 'tea'), (async () => await ship(job, 'rice'))()];
   await job.sleep('pause', { after: 0.05 });
