@@ -61,7 +61,7 @@ fn kind() -> Kind<Flow> {
             flow.ensure_job("long");
             flow.send_event("long", "wake", &event)
                 .await
-                .map(bool::from)
+                .map(funk_state::Acceptance::is_accepted)
         })
 }
 

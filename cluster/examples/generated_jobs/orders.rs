@@ -83,8 +83,20 @@ async fn obey<const KIND: u8>(
         ("cancel", _) => _ = flow.cancel_job(job),
         ("expire", _) => flow.expire_after(Duration::ZERO),
         ("persist", _) => flow.cancel_expiry(),
-        ("signal", name) => return Ok(bool::from(flow.signal_job(job, name, &value).await?).into()),
-        ("event", name) => return Ok(bool::from(flow.send_event(job, name, &value).await?).into()),
+        ("signal", name) => {
+            return Ok(flow
+                .signal_job(job, name, &value)
+                .await?
+                .is_accepted()
+                .into());
+        }
+        ("event", name) => {
+            return Ok(flow
+                .send_event(job, name, &value)
+                .await?
+                .is_accepted()
+                .into());
+        }
         ("resume", _) => return Ok(flow.resume_job(job).await?.into()),
         ("take", _) => {
             let taken = flow.take_unread_signals(job).await?;

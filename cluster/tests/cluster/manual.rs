@@ -362,7 +362,8 @@ mod steps {
         if !sale.payments.insert(payment.id.clone()) {
             return Ok(());
         }
-        if !sale.signal_job("checkout", "paid", &payment.id).await? {
+        let signal = sale.signal_job("checkout", "paid", &payment.id).await?;
+        if !signal.is_accepted() {
             refund(&mut sale, payment.id);
         }
         Ok(())

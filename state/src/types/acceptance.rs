@@ -1,12 +1,10 @@
 //! [`Acceptance`]: whether a job has taken a signal.
 
-use std::ops::Not;
-
 /// Whether a job has accepted a signal or an event. One that it has refused is stored nowhere, so its sender must deal with it.
 ///
 /// ```
 /// # async fn paid(mut order: funk_state::Entity<Vec<u32>>, payment: u32) -> Result<(), funk_state::Error> {
-/// if !order.signal_job("checkout", "paid", &payment).await? {
+/// if !order.signal_job("checkout", "paid", &payment).await?.is_accepted() {
 ///     order.push(payment); // It is to be refunded.
 /// }
 /// # Ok(()) }
@@ -20,20 +18,5 @@ impl Acceptance {
     #[must_use]
     pub fn is_accepted(self) -> bool {
         self.0
-    }
-}
-
-/// `true` if the job has refused it.
-impl Not for Acceptance {
-    type Output = bool;
-
-    fn not(self) -> bool {
-        !self.0
-    }
-}
-
-impl From<Acceptance> for bool {
-    fn from(acceptance: Acceptance) -> Self {
-        acceptance.0
     }
 }

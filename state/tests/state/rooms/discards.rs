@@ -53,7 +53,8 @@ fn w14_no_start_discards_a_kept_job() {
             .change("a", async |mut room| {
                 room.ensure_job("order");
                 assert!(!room.has_job("order"));
-                assert!(!room.send_event("order", "item", &1).await.unwrap());
+                let sent = room.send_event("order", "item", &1).await.unwrap();
+                assert!(!sent.is_accepted());
             })
             .await;
         let start = world.begin("a", async |mut room| {
