@@ -328,8 +328,8 @@ async fn order(
         "ensure" => flow.ensure_job(&job),
         "abort" => reply = flow.abort_job(&job, "no longer wanted").await?,
         "has" => reply = flow.has_job(&job),
-        "signal" => reply = flow.signal_job(&job, &name, &name).await?.into(),
-        "event" => reply = flow.send_event(&job, "item", &name).await?.into(),
+        "signal" => reply = flow.signal_job(&job, &name, &name).await?.is_accepted(),
+        "event" => reply = flow.send_event(&job, "item", &name).await?.is_accepted(),
         _ => {
             return flow
                 .take_unread_signals(&job)
