@@ -74,10 +74,10 @@ impl Repair {
                 "name a kind and a key, or select jobs with --failed or --state; other filters only narrow that"
             }
             Some(State::Unread) if self != Self::Discard => {
-                "these jobs have ended; let the program take their signals, with `on_unread` or `take_unread_signals`, or delete those with `funk state cancel --discard`"
+                "these jobs have ended; let the program take their signals, with `on_unread` or `take_unread_signals`, or delete those with --discard"
             }
             Some(State::Failed) if self == Self::Cancel => {
-                "a kept job has ended, so it cannot be compensated; resume it with `funk state retry`, or delete its steps with --discard"
+                "a kept job has ended, so it cannot be compensated; resume it with `funk state retry KIND KEY`, or delete its steps with --discard"
             }
             Some(State::Compensating) if self == Self::Cancel => {
                 "these jobs have been stopped, and the handlers of their failures are running; to end those too, add --discard"

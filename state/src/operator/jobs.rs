@@ -260,7 +260,7 @@ pub async fn repair_listed_job(
             },
             (Some(_), _) => {
                 return Err(Error::invalid(
-                    "this job has ended; let the program take its signals, or delete them with `funk state cancel --discard`",
+                    "this job has ended; let the program take its signals, or delete them with --discard",
                 ));
             }
             (None, repair) => Inspect::RepairJob {

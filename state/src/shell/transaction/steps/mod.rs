@@ -18,6 +18,7 @@
 //! | [`unread`] | those that it has left |
 //! | [`waits`] | waits, sleeps and races |
 
+mod arrivals;
 mod error_rows;
 mod errors;
 mod kept;

@@ -1,17 +1,10 @@
-//! Finds out what is stored of a step or a wait that the job's own code reaches, and stores the job's position (rules W23 and W26).
+//! The row with a job's position (rule W23).
 
-use super::results::Caller;
-use super::waits::{Awaited, pending_wait};
 use super::{Steps, json};
-use crate::engine::jobs::position::{Arrival, Found, Verdict};
-use crate::engine::jobs::waits::PendingWait;
-use crate::format::position::{Effects, HANDLER_POSITION, POSITION};
-use crate::format::steps::{
-    Deadline, HANDLER, Source, begun_row, event_row, map_of, step_row, wait_row,
-};
-use crate::shell::transaction::attempt::{Attempt, check_name};
+use crate::format::position::{HANDLER_POSITION, POSITION};
+use crate::format::steps::map_of;
+use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
-use crate::types::items::Items;
 
 use funk::internal::lock;
 
@@ -24,101 +17,7 @@ pub(crate) fn position_row(has_failed: bool) -> &'static str {
     }
 }
 
-/// After [`Verdict::Discard`], the caller reverts the transaction.
 impl Steps<'_> {
-    /// Call it before [`begin_step`](Self::begin_step). `is_nested` says whether the call comes from the try of another step.
-    pub(crate) async fn reach_step(
-        &mut self,
-        attempt: &Attempt,
-        name: &str,
-        caller: Caller,
-        is_nested: bool,
-        effects: Effects,
-    ) -> Result<Verdict, Error> {
-        self.check_usable(attempt, name)?;
-        let errors = attempt.read(|state| state.errors.count(name));
-        if attempt.read(|state| state.tracker.is_retry(name, errors)) {
-            return Ok(Verdict::Commit);
-        }
-        let is_replaying = attempt.read(|state| state.tracker.is_replaying());
-        let found = match is_replaying || effects != Effects::NONE {
-            true => self.find_step(attempt, name, caller).await?,
-            false => Found::Nothing,
-        };
-        let found = self.unless_shared(attempt, name, found).await?;
-        if is_nested || attempt.read(|state| state.is_raced(name)) {
-            attempt.update(|state| state.tracker.visit(name, errors, found));
-            return Ok(Verdict::Commit);
-        }
-        let arrival = Arrival {
-            name,
-            is_wait: false,
-            errors,
-            found,
-            is_parallel: attempt.read(|state| state.is_busy()),
-            is_ordered: caller != Caller::Plain,
-            takes_events: false,
-            has_finished_step: found == Found::Nothing && self.has_finished_step(attempt).await?,
-        };
-        attempt.track(|tracker| tracker.arrive(&arrival, effects))
-    }
-
-    /// Call it before [`poll_wait`](Self::poll_wait).
-    pub(crate) async fn reach_wait(
-        &mut self,
-        attempt: &Attempt,
-        name: &str,
-        awaited: &Awaited,
-        effects: Effects,
-    ) -> Result<Verdict, Error> {
-        check_name(name)?;
-        let (job, wait) = (&attempt.name, pending_wait(attempt, name, awaited, 0)?);
-        self.check_usable(attempt, &wait.name)?;
-        if attempt.read(|state| state.wait().is_some()) {
-            return Ok(Verdict::Commit);
-        }
-        let is_replaying = attempt.read(|state| state.tracker.is_replaying());
-        let found = match is_replaying || effects != Effects::NONE {
-            true => self.find_wait(attempt, &wait).await?,
-            false => Found::Nothing,
-        };
-        let found = self.unless_shared(attempt, &wait.name, found).await?;
-        let leaves_path = is_replaying && found == Found::Nothing;
-        let sources = wait.sources();
-        let awaits_event = sources.iter().any(|it| matches!(it, Source::Event(_)));
-        let arrival = Arrival {
-            name: &wait.name,
-            is_wait: true,
-            errors: 0,
-            found,
-            is_parallel: attempt.read(|state| state.is_busy()),
-            is_ordered: true,
-            takes_events: leaves_path && awaits_event && self.has_events(job).await?,
-            has_finished_step: leaves_path && self.has_finished_step(attempt).await?,
-        };
-        attempt.track(|tracker| tracker.arrive(&arrival, effects))
-    }
-
-    /// Call it before an explicit commit of the job's own code.
-    pub(crate) fn reach_commit(
-        &mut self,
-        attempt: &Attempt,
-        effects: Effects,
-        fingerprint: u64,
-    ) -> Result<Verdict, Error> {
-        let job = &attempt.name;
-        let is_queued = self.writer.changes.ends_job(job);
-        // No earlier attempt has committed the job's own end.
-        if is_queued || self.id_of(job) != Some(attempt.id) {
-            return attempt.reach_end(effects).map(|()| Verdict::Commit);
-        }
-        let verdict = attempt.track(|tracker| Ok(tracker.commit(effects, fingerprint)))?;
-        if verdict == Verdict::Commit {
-            self.store_position(attempt)?;
-        }
-        Ok(verdict)
-    }
-
     /// Stores the position if it has changed.
     pub(super) fn store_position(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let Some(position) = attempt.update(|state| state.tracker.take_change()) else {
@@ -140,83 +39,5 @@ impl Steps<'_> {
             lock(&attempt.stored).has_position = is_stored;
         }
         Ok(())
-    }
-
-    /// Ends an attempt that has left the path of its predecessors, and lets the job run again from the position that remains.
-    pub(crate) async fn rerun(&mut self, attempt: &Attempt) -> Result<(), Error> {
-        let position = attempt.read(|state| state.tracker.position().clone());
-        let row = position_row(attempt.failure.is_some());
-        self.put(&attempt.name, row, json(&position))?;
-        self.keep_cause(attempt).await?;
-        self.writer.renew_job(&attempt.name, None);
-        Ok(())
-    }
-
-    async fn find_step(
-        &self,
-        attempt: &Attempt,
-        name: &str,
-        caller: Caller,
-    ) -> Result<Found, Error> {
-        if caller != Caller::Plain && self.stored_error(attempt, name).await?.is_some() {
-            return Ok(Found::Error);
-        }
-        if self.get_own(attempt, &step_row(name)).await?.is_some() {
-            return Ok(Found::Outcome);
-        }
-        let head = self.writer.content.head();
-        let is_queued = head.tickets_of(&attempt.name).any(|(step, _)| step == name);
-        match is_queued || self.get_own(attempt, &begun_row(name)).await?.is_some() {
-            true => Ok(Found::Begun),
-            false => Ok(Found::Nothing),
-        }
-    }
-
-    async fn find_wait(&self, attempt: &Attempt, wait: &PendingWait) -> Result<Found, Error> {
-        let job = &attempt.name;
-        let stored: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
-        let Some(stored) = stored else {
-            let source = self.first_stored(job, wait).await?;
-            return Ok(source.map_or(Found::Nothing, |_| Found::Shared));
-        };
-        let has_open_steps =
-            stored.winner.is_none() && !stored.timed_out && wait.steps().next().is_some();
-        match has_open_steps && self.failed_step(attempt, wait).await?.is_none() {
-            true => Ok(Found::Begun),
-            false => Ok(Found::Outcome),
-        }
-    }
-
-    /// The handler of a failure may use a name of its job. That row does not show that the handler has been here before.
-    async fn unless_shared(
-        &self,
-        attempt: &Attempt,
-        name: &str,
-        found: Found,
-    ) -> Result<Found, Error> {
-        let is_shared = attempt.failure.is_some()
-            && found != Found::Nothing
-            && self
-                .get(&attempt.name, &[HANDLER, name].concat())
-                .await?
-                .is_none();
-        Ok(if is_shared { Found::Shared } else { found })
-    }
-
-    async fn has_finished_step(&self, attempt: &Attempt) -> Result<bool, Error> {
-        let row = attempt.read(|state| {
-            let step = state.tracker.position().step.as_ref();
-            step.filter(|_| state.tracker.is_replaying())
-                .map(|step| step_row(&step.name))
-        });
-        match row {
-            Some(row) => Ok(self.get_own(attempt, &row).await?.is_some()),
-            None => Ok(false),
-        }
-    }
-
-    async fn has_events(&self, job: &str) -> Result<bool, Error> {
-        let (map, events) = (map_of(job), Items::prefix(event_row("")));
-        Ok(!self.view().items(&map, &events, 1).await?.is_empty())
     }
 }
