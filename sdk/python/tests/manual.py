@@ -38,6 +38,7 @@ class Warehouse(Protocol):
     async def reserve(self, id: str) -> Hold: ...
     async def ship(self, id: str, hold: Hold) -> None: ...
     async def release(self, id: str, hold: Hold) -> None: ...
+    async def undo(self, id: str, reservation: str) -> None: ...
 
 
 class SearchIndex(Protocol):
@@ -157,6 +158,23 @@ def versions(price_in_cents: Callable[[str], int], check_fraud: Callable[[str, i
         cents = await job.step("price", price_in_cents, int, migrate=lambda version, euros: 100 * euros)
         if job.version >= 2:
             await job.step("check", lambda id: check_fraud(id, cents))
+
+
+async def payout(job: AsyncJob[Account], pay: Callable[[str, int], None]) -> None:
+    def take(account: Account) -> int:
+        cents, account.cents = account.cents, 0
+        return cents
+
+    cents = await job.update_once("take", take, int)
+    await job.sleep("notice", 3600)
+    await job.step("pay", lambda id: pay(id, cents))
+
+
+def compensation(warehouse: Warehouse) -> None:
+    @orders.on_job_failed
+    async def undo(job: AsyncJob[Order], reason: str) -> None:
+        if job.name == "fulfil" and (reservation := await job.begun("reserve")):
+            await job.step("undo", lambda id: warehouse.undo(id, reservation))
 
 
 async def kept_jobs(order: AsyncEntity[Order], notify: Callable[[str], None]) -> None:

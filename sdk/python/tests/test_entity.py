@@ -83,7 +83,7 @@ def test_a_secret_is_not_replaced_by_its_mask(key: str) -> None:
 
 
 def test_late_changes_are_errors(key: str) -> None:
-    with pytest.raises(FunkError, match="too late"), transaction(key) as entity:
+    with pytest.raises(FunkError, match="the field 'count' of a value was changed too late"), transaction(key) as entity:
         item = entity.get(Item)
         entity.commit()
         item.count += 1

@@ -106,6 +106,13 @@ export async function keptJobs(order: Entity<Order>) {
   await order.resumeJob('fulfil');
 }
 
+export function compensation(undo: (id: string, reservation: string) => Promise<void>) {
+  orders.onJobFailed(async (job) => {
+    const reservation = job.name === 'fulfil' ? await job.begun('reserve') : undefined;
+    if (reservation) await job.step('undo', (id) => undo(id, reservation));
+  });
+}
+
 export function versionsOfJobs() {
   orders.job('quote', async (job) => {
     const cents = await job.step('price', priceInCents, { migrate: (version, euros: number) => 100 * euros });

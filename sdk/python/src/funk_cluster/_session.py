@@ -77,6 +77,14 @@ class Tracked:
     def has_changed(self) -> bool:
         return dump(self.model, self.value) != self.clean
 
+    def describe_change(self) -> str:
+        """Names the first field that has changed. The keys of a plain dictionary may be personal data."""
+        if isinstance(self.clean, bytes) and hasattr(self.value, "__dict__") and not isinstance(self.value, Mapping):
+            old, new = json.loads(self.clean), json.loads(dump(self.model, self.value))
+            if isinstance(old, dict) and isinstance(new, dict):
+                return next((f"the field {name!r} of a value" for name in new if new[name] != old.get(name)), "a value")
+        return "a value"
+
 
 class Session:
     def __init__(self, key: str, epoch: int, url: str) -> None:
@@ -499,8 +507,11 @@ class Session:
         self._writes, self._is_closed = [], True
 
     def check_stale(self) -> None:
-        if any(stale.has_changed() for stale in self._stale.copy()):
-            raise FunkError(410, "a value was changed too late to be stored; get() it again after a commit, and before the response ends")
+        for stale in self._stale.copy():
+            if stale.has_changed():
+                in_job = "a step or a wait has ended its transaction, so get() it again, or change it in update_once()"
+                advice = in_job if self.forks else "get() it again after a commit, and before the response ends"
+                raise FunkError(410, f"{stale.describe_change()} was changed too late to be stored; {advice}")
 
     def _check(self) -> None:
         if self.is_waiting:
