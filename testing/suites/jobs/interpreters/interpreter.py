@@ -142,7 +142,7 @@ class Attempt:
         self.note, self.record = partial(note, job, attempt=token), partial(record, job, attempt=token)
         # The operation that has raised each error.
         self.raised = dict[BaseException, str]()
-        self.unawaited = list[object]()
+        self.unawaited = list[asyncio.Task[Any]]()
 
     def action(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
         return function
@@ -177,6 +177,9 @@ class Attempt:
             raise
         if is_failure and self.program["keeps"]:
             await job.keep_steps()
+        if self.unawaited:
+            # A task that began its step later would commit the entry that stands for the job's end. `wait` takes no task's error.
+            await asyncio.wait(self.unawaited)
         self.record("return")
 
     async def block(self, operations: list[Json]) -> None:
