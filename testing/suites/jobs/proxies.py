@@ -153,7 +153,7 @@ class Proxies:
         self.cluster.start(self.cluster.nodes[index])
 
     def _cluster_version(self) -> int:
-        status = self.cluster.until("the status", lambda: self.cluster.attempt("status", "--json").stdout)
+        status = self.cluster.until("the status", lambda: self.cluster.attempt("status", "--json", via=self.cluster.nodes[0]).stdout)
         return int(json.loads(status)["cluster_version"])
 
     def _deploy(self, earlier: list[Future[None]]) -> None:
