@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from ..arguments import absolute, add_parts, parser_of, require_program
-from ..commands import run
+from ..commands import expect, run
 from ..folders import copy_into, remove, scratch_folder
 from ..project import LAST_RELEASE, ROOT, TARGET, TOOL, export_commit
 from ..site.blocks import block_beginning
@@ -21,6 +21,15 @@ from . import python, typescript
 TOOLS = TARGET / "released-sdks"
 # The changelog's step for clients that send `X-Forwarded-Proto`, as some of the released tests do.
 UPGRADE_STEPS = {"FUNK_TRUSTED_PROXIES": "127.0.0.1"}
+# The released tests that expect what the changelog lists as changed, by the beginnings of their names.
+OUTDATED_TESTS = [
+    # A change outside a step took effect in each attempt (rule W23).
+    ("sdk/python/tests/test_steps.py", "stored_outcomes_take_no_request"),
+    ("sdk/typescript/test/orders.checks.mjs", "stored outcomes take no request"),
+    ("sdk/typescript/test/jobs.test.mjs", "a plain step of a job without marks begins without a request"),
+    # A new step could precede the stored ones (rule W26).
+    ("sdk/typescript/test/jobs.test.mjs", "a job without marks repeats no stored step"),
+]
 
 
 def export_mixed(tree: Path) -> None:
@@ -32,8 +41,17 @@ def export_mixed(tree: Path) -> None:
     copy_into(tree / "sdk/typescript", [typescript.SOURCE / f"{name}.json" for name in ("package", "package-lock", "tsconfig")])
 
 
+def skip_outdated_tests(tree: Path) -> None:
+    for name, test in OUTDATED_TESTS:
+        old, new = ("def test_", "def outdated_") if name.endswith(".py") else ("test('", "test.skip('")
+        text = (tree / name).read_text(encoding="utf-8")
+        expect(text.count(old + test) == 1, f"{name} of the last release must have one test `{test}`: correct OUTDATED_TESTS in {__file__}")
+        (tree / name).write_text(text.replace(old + test, new + test), encoding="utf-8")
+
+
 def run_tests(tree: Path, funk: Path) -> None:
     """Runs the release's own scripts, which run the tests of its SDKs."""
+    skip_outdated_tests(tree)
     # The scripts replace the copy of the SDK in their folder.
     with locked(TOOLS.name):
         for module in ("sdks.python", "sdks.typescript"):
