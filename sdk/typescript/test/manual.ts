@@ -108,7 +108,7 @@ export async function keptJobs(order: Entity<Order>) {
 
 export function compensation(undo: (id: string, reservation: string) => Promise<void>) {
   orders.onJobFailed(async (job) => {
-    const reservation = job.name === 'fulfil' ? await job.begun('reserve') : undefined;
+    const reservation = job.jobName === 'fulfil' ? await job.begun('reserve') : undefined;
     if (reservation) await job.step('undo', (id) => undo(id, reservation));
   });
 }
