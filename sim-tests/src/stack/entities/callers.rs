@@ -185,6 +185,7 @@ pub(super) async fn send_typed(
             ErrorKind::ReplyLost => Outcome::ReplyLost,
             ErrorKind::Panicked => Outcome::Panicked,
             ErrorKind::Cycle => Outcome::Cycle,
+            ErrorKind::KeyReused => Outcome::Differs,
             ErrorKind::Full => Outcome::Full,
             ErrorKind::Ambiguous if !must_repeat || now() >= sent + deadline * 3 / 4 => {
                 Outcome::Ambiguous(error.to_string())
@@ -269,6 +270,7 @@ fn receive(
         Outcome::ReplyLost if attempt.is_stranger => "entity replies withheld from other callers",
         Outcome::ReplyLost => "entity replies dropped by the budget",
         Outcome::Cycle => "entity cycles detected",
+        Outcome::Differs => "entity calls that differed in a rerun",
         Outcome::Panicked => "entity handlers that panicked",
         Outcome::Ambiguous(_) => "entity requests left in doubt",
         Outcome::Full | Outcome::Unavailable(_) | Outcome::Unexpected(_) => {

@@ -88,6 +88,8 @@ pub enum Outcome {
     Panicked,
     /// It took no effect, because of rule E8.
     Cycle,
+    /// It took no effect, because an earlier run of its sender has made another call in its place (rule E43).
+    Differs,
     /// It took no effect, because the store is full.
     Full,
     /// It took no effect, and may succeed later.
@@ -300,6 +302,11 @@ impl Ledger {
             }
             Outcome::Panicked => request.action == Action::Panic,
             Outcome::Cycle => matches!(request.route, Route::Nested(_)),
+            // Each run of the workload's handlers draws a new request.
+            Outcome::Differs => match request.route {
+                Route::Nested(sender) => self.executions(self.executions[sender].request) > 1,
+                _ => false,
+            },
             Outcome::Full | Outcome::Unavailable(_) => true,
             Outcome::Unexpected(_) => false,
         };
