@@ -29,6 +29,7 @@ STEPS = [
     Step(row="Write `.is_accepted()`", file="state/examples/orders.rs", old='"payment", &method).await?', new='"payment", &method).await?.is_accepted()'),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old="&name, &name).await?", new="&name, &name).await?.is_accepted()"),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old='"item", &name).await?', new='"item", &name).await?.is_accepted()'),
+    Step(row="Write `.is_accepted()`", file="cluster/tests/cluster/manual.rs", old="&payment.id).await? {", new="&payment.id).await?.is_accepted() {"),
     Step(row="Pass `recheck`", file="examples/python/room/room.py", old=".tail(after, ", new=".tail(after, recheck=lambda: True, "),
     Step(row="Pass `recheck`", file="examples/typescript/room.ts", old="signal: closed.signal })", new="signal: closed.signal, recheck: () => true })"),
 ]

@@ -5,6 +5,7 @@
 """
 
 import os
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -29,6 +30,11 @@ OUTDATED_TESTS = [
     ("sdk/typescript/test/jobs.test.mjs", "a plain step of a job without marks begins without a request"),
     # A new step could precede the stored ones (rule W26).
     ("sdk/typescript/test/jobs.test.mjs", "a job without marks repeats no stored step"),
+    # A rerun could make another call in the place of an earlier one (rule E43).
+    ("sdk/typescript/test/payments.checks.mjs", "a call takes effect once when its request"),
+    # A query returned a part of its index (rule X5), and the proxy never compared terms (rule X7).
+    ("sdk/typescript/test/orders.checks.mjs", "an old value without valid terms is left out"),
+    ("sdk/typescript/test/orders.checks.mjs", "${framework}: terms are committed with the last value"),
 ]
 
 
@@ -43,10 +49,10 @@ def export_mixed(tree: Path) -> None:
 
 def skip_outdated_tests(tree: Path) -> None:
     for name, test in OUTDATED_TESTS:
-        old, new = ("def test_", "def outdated_") if name.endswith(".py") else ("test('", "test.skip('")
-        text = (tree / name).read_text(encoding="utf-8")
-        expect(text.count(old + test) == 1, f"{name} of the last release must have one test `{test}`: correct OUTDATED_TESTS in {__file__}")
-        (tree / name).write_text(text.replace(old + test, new + test), encoding="utf-8")
+        old, new = ("def test_", "def outdated_") if name.endswith(".py") else (r"test(\(['`])", r"test.skip\1")
+        text, count = re.subn(f"{old}(?={re.escape(test)})", new, (tree / name).read_text(encoding="utf-8"))
+        expect(count == 1, f"{name} of the last release must have one test `{test}`: correct OUTDATED_TESTS in {__file__}")
+        (tree / name).write_text(text, encoding="utf-8")
 
 
 def run_tests(tree: Path, funk: Path) -> None:
