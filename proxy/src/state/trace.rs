@@ -31,18 +31,22 @@ pub(super) fn job(name: &str) -> String {
     format!("jobs/{name}")
 }
 
+/// The entries of all lines of `tracestate`. If they are too long, the last ones are dropped, as the W3C's recommendation asks.
+fn state_of(headers: &HeaderMap) -> Vec<u8> {
+    let lines = headers.get_all(STATE).iter().map(HeaderValue::as_bytes);
+    let mut state = Vec::from_iter(lines.filter(|line| !line.is_empty())).join(&b',');
+    if let Some(head) = state.get(..=MAX_HEADER_BYTES) {
+        let end = head.iter().rposition(|byte| *byte == b',');
+        state.truncate(end.unwrap_or(0));
+    }
+    state
+}
+
 impl Trace {
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        let field = |name| {
-            let value = headers.get(name).map(HeaderValue::as_bytes);
-            value.filter(|value| value.len() <= MAX_HEADER_BYTES)
-        };
-        match field(PARENT).filter(|parent| !parent.contains(&b' ')) {
-            Some(parent) => Self(
-                [parent, field(STATE).unwrap_or_default()]
-                    .join(&b' ')
-                    .into(),
-            ),
+        let parent = headers.get(PARENT).map(HeaderValue::as_bytes);
+        match parent.filter(|parent| parent.len() <= MAX_HEADER_BYTES && !parent.contains(&b' ')) {
+            Some(parent) => Self([parent, &state_of(headers)].join(&b' ').into()),
             None => Self::default(),
         }
     }
@@ -101,6 +105,21 @@ impl Trace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_lines_of_tracestate_are_kept_up_to_the_last_entry_that_fits() {
+        let longest = format!("c={}", "3".repeat(MAX_HEADER_BYTES - 6));
+        for (lines, expected) in [
+            (vec!["a=1", "", "b=2"], "a=1,b=2".to_owned()),
+            (vec!["a=1", &longest], format!("a=1,{longest}")),
+            (vec!["a=1", &longest, "d=4"], format!("a=1,{longest}")),
+            (vec!["a=1,b=2", &longest], "a=1,b=2".to_owned()),
+        ] {
+            let mut headers = HeaderMap::from_iter([(PARENT, HeaderValue::from_static("00"))]);
+            headers.extend(lines.iter().map(|line| (STATE, line.parse().unwrap())));
+            assert_eq!(Trace::of(&headers).0, format!("00 {expected}"));
+        }
+    }
 
     #[test]
     fn any_message_arrives_as_it_was_sent() {

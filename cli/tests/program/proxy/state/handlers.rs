@@ -85,7 +85,9 @@ fn a_value_is_not_replaced_by_an_earlier_version() {
 fn work_of_a_kind_needs_no_flag_and_carries_the_trace_of_its_cause() {
     let scratch = Scratch::new("state-handlers");
     let proxy = with_carts(&scratch);
-    let trace = format!("traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\ntracestate: a=b, c=d\r\n");
+    let trace = format!(
+        "traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\ntracestate: a=b\r\ntracestate: c=d\r\n"
+    );
     let (mut client, mut handler) = proxy.call("POST /carts/ann", &trace);
     let mut sent = handler.begin("POST", "/send?kind=stock&key=figs", b"body");
     sent.read().is(204, "");
