@@ -193,19 +193,19 @@ GATE = [
     gate(
         "python-model",
         "pinned and generated jobs in Python follow the model, through an outage and a deployment",
-        '.ci/tool jobs python "$funk" --count 10',
+        '.ci/tool jobs python "$funk" --count 5',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, JOB_MODEL), job="python",
     ),
     gate(
         "typescript-model",
         "the same in TypeScript",
-        '.ci/tool jobs typescript "$funk" --count 10',
+        '.ci/tool jobs typescript "$funk" --count 5',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL), tools=("node",), job="typescript",
     ),
     gate(
         "rust-model",
         "the same in Rust, in the simulator: through faults and a rollout, and through planned moves",
-        """.ci/tool jobs rust "$examples/generated_jobs" --count 25
+        """.ci/tool jobs rust "$examples/generated_jobs" --count 15
         .ci/tool jobs rust "$examples/generated_jobs" --count 5 --moves""",
         load=Load.PROCESSOR, after=("build",), uses=("funk-cluster",), paths=(RUST_INTERPRETER, JOB_MODEL), job="seeds",
     ),

@@ -6,14 +6,14 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use funk_cluster::node::runtime::Environment;
-use funk_cluster::{BoxError, Entity, GiveUp, Job, StepTimeout, StepTry};
+use funk_cluster::{BoxError, Entity, Error, GiveUp, Job, StepTimeout, StepTry};
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::bank::Credit;
 use crate::program::{Action, Call, Method, Operation, Program};
-use crate::world::{Flow, Node, World};
+use crate::world::{Flow, Node, ROWS, World};
 
 const DELAY: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -149,47 +149,110 @@ impl<const KIND: u8> Attempt<KIND> {
 
     fn block<'a>(&'a self, operations: &'a [Operation]) -> BoxFuture<'a, Result<(), Raised>> {
         Box::pin(async move {
-            for Operation { json, action } in operations {
-                match action {
-                    Action::GiveUp => return Err(Raised::own(GiveUp::new("the program gives up"))),
-                    Action::Effect { name, how } => {
-                        self.effect(name, how, json).await.map_err(Raised::own)?
-                    }
-                    Action::Rewrite { name, body } => {
-                        self.block(body).await?;
-                        self.effect(name, "add", json).await.map_err(Raised::own)?;
-                    }
-                    Action::Catch { body, handler } => match self.block(body).await {
-                        Err(raised) if raised.is_catchable() => self.block(handler).await?,
-                        result => result?,
-                    },
-                    Action::Parallel { branches } => {
-                        let branches = Vec::from_iter(branches.iter().map(|it| self.block(it)));
-                        for result in join_all(branches).await {
-                            result?;
-                        }
-                    }
-                    Action::Call(call) => {
-                        if self.call(call, json).await?.is_none() {
-                            self.block(&call.otherwise).await?;
-                        }
-                    }
-                }
+            for operation in operations {
+                self.operate(operation).await?;
             }
             Ok(())
         })
     }
 
-    async fn effect(&self, name: &str, how: &str, json: &Value) -> Result<(), BoxError> {
+    async fn operate(&self, Operation { json, action }: &Operation) -> Result<(), Raised> {
+        match action {
+            Action::GiveUp => return Err(Raised::own(GiveUp::new("the program gives up"))),
+            Action::Fail { name } => {
+                if self.world.count_run(format!("{} {name}", self.scope)) == 0 {
+                    return Err(Raised::own("the program fails"));
+                }
+            }
+            Action::Branch { body, otherwise } => match self.read(json).await? % 2 {
+                0 => self.block(body).await?,
+                _ => self.block(otherwise).await?,
+            },
+            Action::While { rounds } => {
+                while let Some(round) = rounds.get(self.read(json).await?) {
+                    self.block(round).await?;
+                }
+            }
+            Action::For { rounds } => {
+                for round in rounds.iter().skip(self.read(json).await?) {
+                    self.block(round).await?;
+                }
+            }
+            Action::Effect { name, how } => self.effect(name, how, json).await?,
+            Action::Rewrite { name, body, again } => {
+                self.block(body).await?;
+                self.effect(name, "add", json).await?;
+                if let Some(again) = again {
+                    self.block(again).await?;
+                    self.effect(&format!("{name}-again"), "add", json).await?;
+                }
+            }
+            Action::Catch {
+                body,
+                handler,
+                raises,
+            } => match self.block(body).await {
+                Err(raised) if raised.is_catchable() => {
+                    self.block(handler).await?;
+                    if *raises {
+                        return Err(raised);
+                    }
+                }
+                result => result?,
+            },
+            Action::Parallel { branches } => {
+                let branches = Vec::from_iter(branches.iter().map(|it| self.block(it)));
+                for result in join_all(branches).await {
+                    result?;
+                }
+            }
+            Action::Call(call) => {
+                if self.call(call, json).await?.is_none() {
+                    self.block(&call.otherwise).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The row of an operation's counter. `None` stands for the entity's value.
+    fn row(&self, json: &Value) -> Option<String> {
+        Some(format!("{} {}", self.scope, json["row"].as_str()?))
+    }
+
+    async fn read(&self, json: &Value) -> Result<usize, Raised> {
+        let flow = self.job.snapshot().await.map_err(Raised::own)?;
+        let count = match self.row(json) {
+            Some(row) => ROWS.get(&flow, row).await.map_err(Raised::own)?,
+            None => Some(flow.0),
+        };
+        let count = count.unwrap_or(0);
+        let fields = json!({ "name": json["name"], "row": json["row"], "value": count });
+        self.note("read", fields);
+        Ok(count as usize)
+    }
+
+    /// Returns the previous count.
+    async fn increment(&self, flow: &mut Entity<Flow<KIND>>, json: &Value) -> Result<u64, Error> {
+        let Some(row) = self.row(json) else {
+            return Ok(flow.increment());
+        };
+        let count = ROWS.get(flow, &row).await?.unwrap_or(0);
+        ROWS.put(flow, row, &(count + 1));
+        Ok(count)
+    }
+
+    async fn effect(&self, name: &str, how: &str, json: &Value) -> Result<(), Raised> {
         let mut fields = json!({ "operation": json });
+        fields["operation"]["name"] = name.into();
         let (key, credit) = (self.job.key(), Credit(format!("{} {name}", self.scope)));
         if how == "call" {
             self.note("effect", fields);
-            self.job.ask_ref(key, credit).await?;
+            self.job.ask_ref(key, credit).await.map_err(Raised::own)?;
         } else {
-            let change = |mut flow: Entity<Flow<KIND>>| {
+            let change = |mut flow: Entity<Flow<KIND>>| async move {
                 if how == "add" {
-                    fields["count"] = flow.increment().into();
+                    fields["count"] = self.increment(&mut flow, json).await?.into();
                 }
                 if how == "send" {
                     self.note("effect", fields);
@@ -197,9 +260,9 @@ impl<const KIND: u8> Attempt<KIND> {
                 } else {
                     self.record(&mut flow, "effect", fields);
                 }
-                ready(Ok(()))
+                Ok(())
             };
-            self.job.update(change).await?;
+            self.job.update(change).await.map_err(Raised::own)?;
         }
         self.note("done", json!({ "name": name }));
         Ok(())

@@ -27,7 +27,7 @@ pub(crate) struct Program {
 #[derive(Deserialize)]
 #[serde(try_from = "Value")]
 pub(crate) struct Operation {
-    /// For the events `call` and `effect`.
+    /// For the events, and for the `row` of a counter.
     pub(crate) json: Value,
     pub(crate) action: Action,
 }
@@ -36,9 +36,25 @@ pub(crate) struct Operation {
 #[serde(tag = "op", rename_all = "snake_case")]
 pub(crate) enum Action {
     GiveUp,
+    Fail {
+        name: String,
+    },
+    Branch {
+        body: Vec<Operation>,
+        #[serde(default)]
+        otherwise: Vec<Operation>,
+    },
+    While {
+        rounds: Vec<Vec<Operation>>,
+    },
+    For {
+        rounds: Vec<Vec<Operation>>,
+    },
     Catch {
         body: Vec<Operation>,
         handler: Vec<Operation>,
+        #[serde(default)]
+        raises: bool,
     },
     Parallel {
         branches: Vec<Vec<Operation>>,
@@ -50,6 +66,7 @@ pub(crate) enum Action {
     Rewrite {
         name: String,
         body: Vec<Operation>,
+        again: Option<Vec<Operation>>,
     },
     #[serde(untagged)]
     Call(Box<Call>),

@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use funk_cluster::{Entity, Log};
+use funk_cluster::{Entity, Log, Map};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::program::Program;
 
 pub(crate) const LEDGER: Log<String> = Log::new("ledger");
+/// The counters that only jobs change.
+pub(crate) const ROWS: Map<u64> = Map::new("rows");
 
 /// The counter of an entity. Each kind needs a type of its own.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Flow<const KIND: u8>(u64);
+pub(crate) struct Flow<const KIND: u8>(pub(crate) u64);
 
 impl<const KIND: u8> Flow<KIND> {
     /// Returns the previous count.

@@ -14,6 +14,7 @@ from .effects import Effect, Effects
 from .history import History, Violation, require
 from .lifecycle import Lifecycle, Phase, State
 from .limits import excesses, in_use, uses
+from .paths import Paths
 from .scenario import DEPLOY, KINDS, Json, Released, limited_steps, programs
 from .steps import Steps
 
@@ -123,6 +124,7 @@ class Play:
         yield from self.send_unchecked(commands)
         require(self.ledger[: len(earlier)] == earlier, "obligation", "the entity was erased")
         history = History(self.events, self.ledger)
+        Paths(self.scenario, history, released).check()
         Steps(self.scenario, history, released).check(self.target.is_undisturbed)
         effects = Effects(self.scenario, history, released)
         effects.check()
@@ -169,6 +171,7 @@ class Play:
         # Such a job is retried without end.
         if self.stopped_scopes:
             yield from self.send(["cancel"])
+            yield from self.await_trigger()
 
     def check_listing(self, listed: dict[str, set[str]]) -> None:
         if self.resting and not any(state.has_job for state in self.resting):

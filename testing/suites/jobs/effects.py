@@ -7,7 +7,7 @@ The model of steps finds a change that overwrites another.
 from collections import Counter
 from collections.abc import Iterator
 
-from .history import Call, History, require
+from .history import Attempt, History, require
 from .scenario import WAITS, Json, Released
 
 # A scope, and the name of an operation.
@@ -18,8 +18,7 @@ class Effects:
     def __init__(self, scenario: Json, history: History, released: Released) -> None:
         self.history = history
         self.is_unversioned = scenario.get("variant") == "unversioned"
-        upgraded_at = history.upgraded_at(released)
-        self.scopes = {event["entry"] for event in history.of_type("open") if event["at"] >= upgraded_at}
+        self.scopes = history.new_scopes(released)
         self.events = [event for event in history.of_type("effect") if self._effect(event)[0] in self.scopes]
         self.changes = Counter(self._effect(event) for event in history.committed if event["type"] == "effect")
         # None if the last order has not reached the bank.
@@ -41,7 +40,7 @@ class Effects:
         """The effects that their attempts have certainly committed, or found committed."""
         for event in self.events:
             operation, attempt = event["operation"], self.history.attempts[event["attempt"]]
-            later = [other for other in self.history.events[event["at"] :] if other.get("attempt") == event["attempt"]]
+            later = [other for other in attempt.events if other["at"] > event["at"]]
             is_done = any(other["type"] == "done" and other["name"] == operation["name"] for other in later)
             has_ended = any(other["type"] == "return" and other.get("entry") in self.history.entries for other in later)
             calls = (call for call in attempt.calls if call.at > event["at"] and not call.operation.get("unawaited"))
@@ -77,16 +76,38 @@ class Effects:
                     other = (second.outcome or {}).get("value")
                     require(other in (None, value), "edits", f"{second.name} has taken {other}, in a round that has had {value}")
 
-    def _may_stop(self, call: Call) -> bool:
-        """W26: whether the call is new, and the attempt has yet to reach an operation that the other release has called."""
-        own = [attempt for attempt in self.history.attempts.values() if attempt.scope == call.attempt.scope]
-        others = [each for attempt in own if attempt.release != call.attempt.release for each in attempt.calls]
-        known, reached = ({(each.name, each.use) for each in calls} for calls in (others, call.attempt.calls))
-        takes_events = call.operation["op"] == "event" or bool(call.operation.get("events"))
-        is_checked = self.is_unversioned or (takes_events and any((each.outcome or {}).get("value") and each.operation["op"] in WAITS for each in others))
-        return is_checked and not call.outcome and not call.tries and (call.name, call.use) not in known and not known <= reached
+    def _may_stop_at_an_edit(self, attempt: Attempt) -> bool:
+        """W26: whether the attempt has come to something new or to its end, before an operation that the other release has called."""
+        older = [other for other in self.history.predecessors(attempt) if other.release != attempt.release]
+        others = [call for other in older for call in other.calls]
+        known, reached = ({(call.name, call.use) for call in calls} for calls in (others, attempt.calls))
+        if known <= reached:
+            return False
+        new = [call for call in attempt.calls if not call.outcome and not call.tries and (call.name, call.use) not in known]
+        has_ended = any(event["type"] in ("return", "raise") for event in attempt.events)
+        if self.is_unversioned:
+            return bool(new) or has_ended
+        takes_events = any(call.operation["op"] == "event" or call.operation.get("events") for call in new)
+        if takes_events and any((call.outcome or {}).get("value") and call.operation["op"] in WAITS for call in others):
+            return True
+        # The changes on the way there may be those that the other release has committed.
+        passed_at = max((call.outcome["at"] for call in attempt.calls if call.outcome), default=0)
+        has_changes = any(event["type"] in ("effect", "return") and event["at"] > passed_at for event in attempt.events)
+        return (bool(new) or has_ended) and has_changes and any(event["type"] == "effect" for other in older for event in other.events)
+
+    def _is_outdated(self, attempt: Attempt) -> bool:
+        """W25: whether the attempt stores its copy of the value again, after another change. A new read would repeat its first change."""
+        counted = [event for event in self.history.committed if "count" in event and not self.history.counter(event)]
+        for event in attempt.events:
+            if event["type"] == "effect" and "again" in event["operation"] and "row" not in event["operation"]:
+                name = event["operation"]["name"]
+                first = (attempt.scope, name.removesuffix("-again"))
+                if first[1] != name and first in self.changes and self._effect(event) not in self.changes and len(counted) > event["count"]:
+                    return True
+        return False
 
     def stopped_scopes(self) -> set[str | None]:
-        """The scopes that stop at an edit in each attempt. The last attempt may still be on its way there."""
-        latest = list(self.history.attempts.values())[-2:]
-        return {attempt.scope for attempt in latest if any(map(self._may_stop, attempt.calls))}
+        """The scopes that stop with a loud error in each attempt. One attempt may only have been cut off, and the last may still be on its way."""
+        latest = list(self.history.attempts.values())[-3:]
+        stops = Counter(attempt.scope for attempt in latest if self._may_stop_at_an_edit(attempt) or self._is_outdated(attempt))
+        return {scope for scope, count in stops.items() if count > 1}

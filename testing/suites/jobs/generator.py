@@ -5,7 +5,7 @@ import random
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, Released, comes_to_rest, may_hang_for_ever, operations
+from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, Released, all_operations, comes_to_rest, may_hang_for_ever, operations
 
 T = TypeVar("T")
 
@@ -14,6 +14,8 @@ SIGNALS, EVENTS = ("a", "b", "c"), ("x", "y")
 HANDLER_SIGNALS, HANDLER_EVENTS = ("u",), ("z",)
 # No other wait takes these, so that an edit does not shift the events of others.
 EDITED_SIGNAL, EDITED_EVENT = "d", "post"
+# The fields of an operation that name its counter: the entity's value, or a row.
+COUNTERS: tuple[Json, ...] = ({}, {"row": "status"})
 # In seconds. The effect `delay` lies between them.
 TIMEOUTS = (0.05, 0.3)
 # Steps without a key share one. The last key needs encoding in a URL.
@@ -29,9 +31,11 @@ class Generator:
         self.awaited = set[str]()
         self.has_deploy = released.owner or self.chance(0.35)
         self.is_unversioned = self.has_deploy and not released.owner and self.chance(0.35)
-        # A job that reads its entity and commits continues from saved progress (W23), so a program does only one of the two.
-        self.effects = {"write": 2, "send": 2, "call": 1.5, self.pick({"add": 2, "commit": 1}): 2}
-        self.is_in_branch = False
+        # Reads are live after a deployment has changed the path, and beside an unawaited step they come in any order (W23).
+        # So a program whose path depends on its reads has neither.
+        self.follows_reads = not self.is_unversioned and self.chance(0.5)
+        self.may_edit = self.has_deploy and not self.follows_reads
+        self.is_in_branch = self.is_in_handler = self.has_choice = self.has_unawaited = False
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share
@@ -72,10 +76,61 @@ class Generator:
         options = {"attempts": self.random.randint(1, 3)} if self.chance(0.3) else {}
         return {"op": "step", "name": self.name("s"), "tries": [self.pick({"": 2, "delay ": 1, "write ": 1}) + end for end in ends], "unawaited": True, **options}
 
-    def rewrite(self, depth: int, may_wait: bool) -> Json:
+    def sleep(self) -> Json:
+        return {"op": "sleep", "name": self.name("p"), **self.timeout(1)}
+
+    def add(self, counter: Json) -> Json:
+        return {"op": "effect", "name": self.name("e"), "how": "add", **counter, **({"commits": True} if self.chance(0.25) else {})}
+
+    def effect(self, may_read: bool) -> Block:
+        # A call is refused if an edit has changed its place among the job's calls. Beside a running step it has no cause (W24).
+        may_call = not (self.may_edit or self.has_unawaited)
+        how = self.pick({"write": 2, "send": 2, "call": 2 * may_call, "commit": 1, "add": 2 * may_read})
+        effect = self.add(self.random.choice(COUNTERS)) if how == "add" else {"op": "effect", "name": self.name("e"), "how": how}
+        # A call stores no read and no error (W24). Without a step before it, a crash could lead to another call in its place.
+        return [self.step(failing=0), effect] if how == "call" and self.has_choice else [effect]
+
+    def rewrite(self, depth: int, may_wait: bool) -> Block:
         # Without a slow step, hardly any order would come between the read and the write.
         first = {"op": "step", "name": self.name("s"), "tries": ["hold return"]} if self.chance(0.6) else self.step()
-        return {"op": "rewrite", "name": self.name("e"), "body": [first, *(self.block(2, depth - 1, False, may_wait) if self.chance(0.5) else [])]}
+        # A further read would show the job the changes that it must not miss.
+        body = [first, *(self.block(2, depth - 1, False, may_wait) if self.chance(0.5) else [])]
+        rewrite = {"op": "rewrite", "name": self.name("e"), "body": body}
+        if self.follows_reads and self.chance(0.6):
+            rewrite |= {"body": body * self.chance(0.5), "again": [self.sleep()], **self.random.choice(COUNTERS)}
+        # A conflict repeats the read (W25). The step keeps earlier operations from sharing it.
+        return [self.step(failing=0), rewrite]
+
+    def branch(self, depth: int) -> Json:
+        """Most branches change the counter that has chosen them, as a job does that stores its status."""
+        counter = self.random.choice(COUNTERS)
+
+        def block() -> Block:
+            return [self.add(counter)] * self.chance(0.7) + self.block(2, depth - 1) + [self.sleep()] * self.chance(0.4)
+
+        return {"op": "branch", "name": self.name("b"), **counter, "body": block(), "otherwise": block() * self.chance(0.6)}
+
+    def loop(self) -> Json:
+        """Its rounds do some work, and count it. One without steps commits its progress."""
+        name, has_steps, has_pauses = self.name("l"), self.chance(0.7), self.chance(0.7)
+        # The steps of a loop are named by a number or by an item.
+        suffixes = self.random.choice(("012", "abc"))[: self.random.randint(2, 3)]
+        rounds = []
+        for suffix in suffixes:
+            add = self.add({"row": name})
+            if has_steps:
+                work, pause = self.step(failing=0.15) | {"name": f"{name}-work-{suffix}"}, self.sleep() | {"name": f"{name}-pause-{suffix}"}
+                rounds.append([work, add, *self.effect(False) * self.chance(0.4), *[pause] * has_pauses])
+            else:
+                rounds.append([add | {"commits": True}, *[{"op": "fail", "name": self.name("f")}] * self.chance(0.4)])
+        return {"op": self.random.choice(("while", "for")), "name": name, "row": name, "rounds": rounds}
+
+    def undo(self, depth: int) -> Json:
+        """Handles an error, and then raises it again."""
+        step, refund = self.step(failing=1), self.step(failing=0.1)
+        if self.chance(0.25):
+            return {"op": "catch", "body": [{"op": "parallel", "branches": [[step], [self.step()]]}], "handler": [refund], "raises": True}
+        return {"op": "catch", "body": [step], "handler": [refund] if self.chance(0.4) else self.block(2, depth - 1), "raises": True}
 
     def parallel(self, depth: int, may_wait: bool) -> Json:
         was_in_branch, self.is_in_branch = self.is_in_branch, True
@@ -118,7 +173,7 @@ class Generator:
         wait |= self.timeout(0.55)
         if "timeout" in wait and depth and self.chance(0.3):
             wait["otherwise"] = self.block(2, depth - 1, is_alone)
-        if sort == "race" and self.has_deploy and self.chance(0.6):
+        if sort == "race" and self.may_edit and self.chance(0.6):
             return [wait | {"only": 1}, wait | {"only": 2, "signals": list(self.signals)}]
         return [wait]
 
@@ -135,27 +190,41 @@ class Generator:
         # W26 does not check a job that has branches.
         may_branch = not self.is_unversioned
         weights |= {"sleep": 1.5, "wait": 2, "event": 2.5, "race": 3} if may_wait else {}
-        weights |= {"catch": 2.5, "parallel": 1.5 * may_branch} if depth else {}
-        weights |= {"restart": 0.5, "unawaited": 0.8 * (may_branch and not self.released.sdk)} if is_alone else {}
-        weights |= {"rewrite": 1.5} if depth and "add" in self.effects and not self.released.owner and is_alone else {}
+        weights |= {"catch": 2.5, "parallel": 2.5 * may_branch} if depth else {}
+        weights |= {"restart": 0.5, "fail": 0.8, "unawaited": 2 * (may_branch and not self.released.sdk and not self.follows_reads)} if is_alone else {}
+        if depth and is_alone:
+            # A job that the last release has begun has no recorded reads, but its loops must go on.
+            weights |= {"loop": 2.5 * self.follows_reads}
+            weights |= {} if self.released.owner else {"rewrite": 1.5 + self.follows_reads, "branch": 5 * self.follows_reads}
+            # The handler of a failure cannot fail for good, so it would repeat what it has done about the error.
+            weights |= {} if self.released.sdk or self.is_in_handler else {"undo": 1.5}
         operation: Json
-        match sort := self.pick(weights):
+        sort = self.pick(weights)
+        self.has_choice |= sort in ("branch", "catch", "undo")
+        self.has_unawaited |= sort == "unawaited"
+        match sort:
             case "step":
                 operation = self.step()
             case "unawaited":
                 operation = self.unawaited_step()
             case "effect":
-                # A further read would show the job the changes that a `rewrite` must not miss.
-                operation = {"op": sort, "name": self.name("e"), "how": self.pick(self.effects | ({} if is_alone else {"add": 0}))}
+                *before, operation = self.effect(may_read=is_alone)
+                if before:
+                    return [*before, operation]
             case "rewrite":
-                # Without a step before it, a replay's read could see a change that is about to be discarded (W23).
-                return [self.step(failing=0), self.rewrite(depth, may_wait)]
+                return self.rewrite(depth, may_wait)
+            case "branch":
+                operation = self.branch(depth)
+            case "loop":
+                operation = self.loop()
+            case "undo":
+                operation = self.undo(depth)
             case "update":
                 operation = {"op": sort, "name": self.name("s"), "tries": ["add throw"] * self.chance(0.25) + ["add return"]}
-            case "restart":
+            case "restart" | "fail":
                 operation = {"op": sort, "name": self.name("s")}
             case "sleep":
-                operation = {"op": sort, "name": self.name("p"), **self.timeout(1)}
+                operation = self.sleep()
             case "give_up":
                 operation = {"op": sort}
             case "catch":
@@ -164,13 +233,13 @@ class Generator:
                 operation = self.parallel(depth, may_wait)
             case _:
                 return self.wait(sort, depth, is_alone)
-        return [operation | {"only": self.random.randint(1, 2)} if self.has_deploy and self.chance(0.15) else operation]
+        return [operation | {"only": self.random.randint(1, 2)} if self.may_edit and self.chance(0.2) else operation]
 
     def block(self, most: int, depth: int, is_alone: bool = True, may_wait: bool = True) -> Block:
         return [each for _ in range(self.random.randint(1, most)) for each in self.operation(depth, is_alone, may_wait)]
 
     def order(self, scenario: Json) -> Json:
-        used = list(operations(scenario["job"] + scenario.get("failed", [])))
+        used = all_operations(scenario)
         signals = [name for each in used for name in each.get("signals", [each["name"]] if each["op"] == "wait" else [])]
         events = [name for each in used for name in each.get("events", [each["name"]] if each["op"] == "event" else [])]
         signal, event = f"signal {self.random.choice([*signals * 3, *SIGNALS])}", f"event {self.random.choice([*events * 3, *EVENTS])}"
@@ -210,7 +279,7 @@ class Generator:
             scenario["attempts"] = self.random.randint(1, 3)
         if self.is_unversioned or self.chance(0.3):
             scenario["variant"] = "unversioned" if self.is_unversioned else "threads"
-        has_edit = self.has_deploy and not self.released.owner and self.chance(0.8 if self.is_unversioned else 0.3)
+        has_edit = self.may_edit and not self.released.owner and self.chance(0.8 if self.is_unversioned else 0.3)
         if has_edit:
             # Near the beginning, so that most jobs reach it.
             position = self.random.randint(0, 1) * ("only" not in scenario["job"][0])
@@ -218,7 +287,7 @@ class Generator:
         if not self.released.owner and self.chance(0.15):
             scenario["expires"] = True
         if KINDS[scenario["kind"]].handles_failures:
-            self.signals, self.events = HANDLER_SIGNALS, HANDLER_EVENTS
+            self.signals, self.events, self.is_in_handler = HANDLER_SIGNALS, HANDLER_EVENTS, True
             scenario["failed"] = self.block(2, 1)
             if self.chance(0.4):
                 scenario["keeps"] = True

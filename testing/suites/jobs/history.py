@@ -19,6 +19,7 @@ The `position` orders the events of all keys, and the `time` is in seconds.
   hold       the try `token` waits for the driver
   end        the try `token` has reached its last word, `how`
   effect     the job has run the `operation` outside any step, after reading `count` if it has that
+  read       the operation `name` has read the `value` of its counter outside any step. It has a `row`, or null
   done       the effect `name` has been committed by itself, as a call is
   restart    an update has started the job anew
   outcome    the operation `name` has yielded `value` and `winner`, or an `error` of some `class`
@@ -54,6 +55,7 @@ class Attempt:
     version: int | None
     scope: str | None = None
     calls: list["Call"] = field(default_factory=list)
+    events: list[Json] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -124,6 +126,7 @@ class History:
         if "attempt" not in event:
             return
         attempt = self.attempts[event["attempt"]]
+        attempt.events.append(event)
         match event["type"]:
             case "scope":
                 attempt.scope = event["scope"]
@@ -145,9 +148,45 @@ class History:
     def of_type(self, sort: str) -> list[Json]:
         return [event for event in self.events if event["type"] == sort]
 
-    def upgraded_at(self, released: Released) -> int:
-        """The position from which the owner has today's rules."""
-        return next((event["at"] for event in self.of_type("upgraded")), len(self.events)) if released.owner else 0
+    def counter(self, event: Json) -> tuple[str | None, str] | None:
+        """The scope and the row of the counter that an event has read. None stands for the entity's value."""
+        row = event.get("operation", event).get("row")
+        return (self.attempts[event["attempt"]].scope, row) if row else None
+
+    def acts(self, attempt: Attempt) -> list[int]:
+        """The positions at which the attempt has asked for something that has certainly taken effect. Its end is one of them."""
+        # A call commits nothing at its caller (W24).
+        done = {event["name"] for event in attempt.events if event["type"] == "done"}
+        done -= {event["operation"]["name"] for event in attempt.events if event["type"] == "effect" and event["operation"].get("how") == "call"}
+        returned = {each.token for each in self.tries.values() if any(event.get("entry") in self.entries for event in each.events)}
+        # An update runs its action before any commit.
+        calls = (call for call in attempt.calls if any(each.step["op"] == "step" or each.token in returned for each in call.tries))
+        acts = [call.at for call in calls if not call.operation.get("unawaited")]
+        for event in (event for event in attempt.events if event["type"] in ("effect", "return")):
+            # A message has no entry. Nor has the job's end in Rust.
+            if event["entry"] in self.entries if "entry" in event else event["type"] == "return" or event["operation"]["name"] in done:
+                acts.append(event["at"])
+        return acts
+
+    def may_have_acted_on(self, call: Call) -> bool:
+        """W6: whether any attempt may have gone on to something else after an error of this call. The owner cannot tell its branches apart."""
+        for attempt in self.attempts.values():
+            for own in (each for each in attempt.calls if attempt.scope == call.attempt.scope and each.name == call.name):
+                if own.outcome and "error" not in own.outcome:
+                    continue
+                others = (each for each in attempt.calls if each.name != own.name)
+                effects = (event for event in attempt.events if event["type"] == "effect")
+                if any(not each.outcome or each.outcome["at"] > own.at for each in others) or any(event["at"] > own.at for event in effects):
+                    return True
+        return False
+
+    def new_scopes(self, released: Released) -> set[str]:
+        """The scopes that have begun under today's rules."""
+        upgraded_at = next((event["at"] for event in self.of_type("upgraded")), len(self.events)) if released.owner else 0
+        return {event["entry"] for event in self.of_type("open") if event["at"] >= upgraded_at}
+
+    def predecessors(self, attempt: Attempt) -> list[Attempt]:
+        return [other for other in self.attempts.values() if other.scope == attempt.scope and other.start < attempt.start]
 
     def in_commit_order(self) -> list[Json]:
         """The events without those that were not committed. A committed one is moved behind its predecessor in the ledger."""

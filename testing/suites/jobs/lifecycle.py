@@ -302,7 +302,7 @@ class Lifecycle:
         match event["type"]:
             # No event shows that the error of such a step has ended the attempt.
             case "call" if self._is_unawaited(event):
-                yield replace(state, endings=state.endings | {"exhaust"}) if "attempts" in event["operation"] else state
+                yield replace(state, endings=state.endings | {"exhaust"}) if self._may_exhaust(event) else state
             case "call":
                 yield replace(state, pending=state.pending | {self.history.call_at[event["at"]]})
             case "restart":
@@ -314,10 +314,15 @@ class Lifecycle:
                 yield replace(state, endings=state.endings | {"return"})
             case "raise" if event["gives_up"]:
                 yield replace(state, endings=state.endings | {"give up"})
-            case "raise" if event["name"] and any("attempts" in step for step in self.history.call_at[event["at"]].steps):
+            case "raise" if event["name"] and self._may_exhaust(event):
                 yield replace(state, endings=state.endings | {"exhaust"})
             case _:
                 yield state
+
+    def _may_exhaust(self, event: Json) -> bool:
+        """Whether the error of this event's call may make the job fail for good."""
+        call = self.history.call_at[event["at"]]
+        return any("attempts" in step for step in call.steps) or self.history.may_have_acted_on(call)
 
     def _blocks(self, state: State, call: Call) -> bool:
         """Whether nothing but a further order can end this wait, and its attempt does nothing else."""

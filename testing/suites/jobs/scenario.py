@@ -25,12 +25,18 @@ Two operations with the same `edit` stand for each other in the two releases: a 
   event      the same for the next event
   race       the same with `signals`, `events` and `steps`
   effect     `name`, and `how` it acts outside any step: `write` and `add` as below, or `send` and `call` to the bank of the same key.
-             `commit` sends and commits at once. It is equal in each attempt, which a new entry of the ledger would not be
+             `commit` sends and commits at once. So does an `add` that `commits`
   rewrite    `name` and `body`. It reads the counter, runs the body, and stores the successor of what it has read.
-             Rust reads only in the update that stores
-  catch      `body`, and `handler` for any error of a step but `GiveUp`
+             If it has the operations `again`, it then runs those, and stores the next number. Rust reads only in the update that stores
+  branch     `name`. It reads the counter, and runs `body` if that is even, or else `otherwise`
+  while      `name` and `rounds`. It reads the counter and runs that round, until there is none. Each round has one `add` for that counter
+  for        the same, but it reads only once, and runs all rounds from there
+  catch      `body`, and `handler` for any error of a step but `GiveUp`. If it `raises`, the error then continues
   parallel   `branches`. It awaits all, and then raises the error of the first that has one. With `group`, an SDK raises all as a group
+  fail       `name`. It throws an error outside any step, the first time that a job comes here
   give_up
+
+The counter is the entity's value, which orders and steps increment too. An operation with `row` uses that row of a map instead, which belongs to its job alone.
 
 The n-th run of an action follows the n-th item of `tries`, or the last one. Its last word is `return`, `throw`, `give_up` or `hang`.
 It can also be `time_out` or `cancel`, which throw the language's own errors of these meanings. The other words are effects:
@@ -100,12 +106,17 @@ def operations(block: Block) -> Iterator[Json]:
     """All operations of a block, also the nested ones."""
     for operation in block:
         yield operation
-        for inner in (*(operation.get(field, []) for field in ("body", "handler", "otherwise", "steps")), *operation.get("branches", [])):
+        blocks = [operation.get(field, []) for field in ("body", "again", "handler", "otherwise", "steps")]
+        for inner in (*blocks, *operation.get("branches", []), *operation.get("rounds", [])):
             yield from operations(inner)
 
 
+def all_operations(scenario: Json) -> list[Json]:
+    return list(operations(scenario["job"] + scenario.get("failed", [])))
+
+
 def limited_steps(scenario: Json) -> set[str]:
-    return {operation["name"] for operation in operations(scenario["job"] + scenario.get("failed", [])) if "limit" in operation}
+    return {operation["name"] for operation in all_operations(scenario) if "limit" in operation}
 
 
 def may_hang_for_ever(step: Json, race: Json) -> bool:
@@ -123,7 +134,7 @@ def _in_release(value: Any, release: int) -> Any:
 def programs(scenario: Json) -> list[Json]:
     """What an interpreter runs in each release. There a `limit` has its `name` and its numbers."""
     steps = sorted({operation["name"] for operation in operations(scenario["job"]) if operation["op"] == "step"})
-    has_bank = any(operation.get("how") in ("send", "commit", "call") for operation in operations(scenario["job"] + scenario.get("failed", [])))
+    has_bank = any(operation.get("how") in ("send", "commit", "call") for operation in all_operations(scenario))
     program = {"attempts": None, "failed": [], "keeps": False, "foreign": False, "variant": "work", **scenario, "world": None, "steps": steps, "has_bank": has_bank}
     return [_in_release(program, release) for release in RELEASES]
 
@@ -153,12 +164,14 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
                 has_source = any(operation.get(field) for field in ("signals", "events", "steps"))
                 return has_source and all(_step_ends(step, True, is_caught, has_limit, may_fail) for step in operation.get("steps", []))
             case "catch":
-                return _block_ends(operation["body"], True, has_limit, may_fail)
-            case "rewrite":
-                return _block_ends(operation["body"], is_caught, has_limit, may_fail)
+                return _block_ends(operation["body"], is_caught or not operation.get("raises"), has_limit, may_fail)
+            case "rewrite" | "branch":
+                return _block_ends(operation["body"] + operation.get("again", []), is_caught, has_limit, may_fail)
+            case "while" | "for":
+                return all(sum(each.get("row") == operation["row"] for each in block) == 1 for block in operation["rounds"])
         return operation["op"] != "give_up" or may_fail
 
-    inner = (inner for each in block for inner in (each.get("handler", []), each.get("otherwise", []), *each.get("branches", [])))
+    inner = (inner for each in block for inner in (each.get("handler", []), each.get("otherwise", []), *each.get("branches", []), *each.get("rounds", [])))
     return all(map(ends, block)) and all(_block_ends(each, is_caught, has_limit, may_fail) for each in inner)
 
 

@@ -35,6 +35,7 @@ class Steps:
         if not self.has_old_sdk:
             self.check_copies()
             self.check_reasons()
+            self.check_losers()
         self.check_handled_errors()
         self.check_resumed_errors()
         self.check_ids()
@@ -138,10 +139,11 @@ class Steps:
             return
         for resumed_at in self.resumes:
             before = self.history.events[:resumed_at]
-            raised = [self.history.call_at[event["at"]].outcome for event in before if event["type"] == "raise" and event["name"]]
+            raised = [self.history.call_at[event["at"]] for event in before if event["type"] == "raise" and event["name"]]
             acted_at = max((event["at"] for event in before if event["type"] in ("call", "commit", "write")), default=0)
             last_tries = (each for each in self.history.tries.values() if acted_at < each.at < resumed_at and "attempts" in each.step)
-            open_errors = {each.token for each in last_tries} | {outcome["error"] for outcome in raised[-1:] if outcome}
+            ended = {call.outcome["error"] for call in raised[-1:] if call.outcome and not self.history.may_have_acted_on(call)}
+            open_errors = {each.token for each in last_tries} | ended
             for call in self.calls:
                 error = call.outcome.get("error") if call.outcome and call.at > resumed_at else None
                 require(error not in open_errors & self.history.tries.keys(), "replay", f"the open error {error} was replayed after the job was resumed")
@@ -165,8 +167,20 @@ class Steps:
         for tries in self.tries.values():
             finished = {each for each in tries if self._has_committed_its_end(each)} | (self.stored & {*tries})
             require(len(finished) <= 1, "atomicity", f"the changes or results of these were all committed: {sorted(map(str, finished))}")
-        counts = [event["count"] for event in self.history.committed if "count" in event]
-        require(counts == list(range(len(counts))), "atomicity", f"the committed increments have read {counts}")
+        counters = defaultdict[object, list[int]](list)
+        for event in self.history.committed:
+            if "count" in event:
+                counters[self.history.counter(event)].append(event["count"])
+        for counts in counters.values():
+            require(counts == list(range(len(counts))), "atomicity", f"the committed increments have read {counts}")
+
+    def check_losers(self) -> None:
+        """W8: a race discards the changes of the steps that lose."""
+        for call in self.calls:
+            if call.operation["op"] == "race" and call.outcome and "error" not in call.outcome:
+                losers = (each for step in call.steps if step["name"] != call.outcome.get("winner") for each in self.tries[call.attempt.scope, step["name"]])
+                for each in losers:
+                    require(not self._has_committed_its_end(each), "atomicity", f"the changes of {each} were committed, which has lost its race")
 
     def _has_committed_its_end(self, each: Try) -> bool:
         """Checks each transaction of a try, and returns whether the ledger has the one that belongs to its result."""

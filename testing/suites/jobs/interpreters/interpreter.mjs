@@ -41,9 +41,13 @@ function record(flow, type, fields, entry = newToken()) {
   return entry;
 }
 
-async function increment(flow) {
-  const count = (await flow.get()) ?? 0;
-  flow.set(count + 1);
+/** A counter is in a row, or else it is the entity's value. */
+const load = async (flow, row) => (await (row ? flow.map('rows').get(row) : flow.get())) ?? 0;
+const store = (flow, row, count) => (row ? flow.map('rows').put(row, count) : flow.set(count));
+
+async function increment(flow, row) {
+  const count = await load(flow, row);
+  store(flow, row, count + 1);
   return count;
 }
 
@@ -128,23 +132,60 @@ class Attempt {
   async block(operations) {
     for (const operation of operations) {
       if (operation.op === 'give_up') throw new GiveUp('the program gives up');
-      if (operation.op === 'catch') {
-        await this.block(operation.body).catch((error) => (this.isCatchable(error) ? this.block(operation.handler) : Promise.reject(error)));
+      if (operation.op === 'fail') {
+        if (countRun(this.#scope, operation.name) === 0) throw new Error('the program fails');
+      } else if (operation.op === 'branch') {
+        await this.block(((await this.read(operation)) % 2 ? operation.otherwise : operation.body) ?? []);
+      } else if (operation.op === 'while') {
+        for (let count; (count = await this.read(operation)) < operation.rounds.length; ) await this.block(operation.rounds[count]);
+      } else if (operation.op === 'for') {
+        for (const round of operation.rounds.slice(await this.read(operation))) await this.block(round);
+      } else if (operation.op === 'catch') {
+        await this.catch(operation);
       } else if (operation.op === 'parallel') {
         await this.parallel(operation);
       } else if (operation.op === 'effect') {
         await this.effect(operation);
       } else if (operation.op === 'rewrite') {
-        const count = (await this.job.get()) ?? 0;
-        await this.block(operation.body);
-        this.job.set(count + 1);
-        this.record('effect', { operation, count });
+        await this.rewrite(operation);
       } else if (operation.unawaited) {
         this.note('call', { operation });
         void this.perform(operation);
       } else if (!(await this.call(operation))) {
         await this.block(operation.otherwise ?? []);
       }
+    }
+  }
+
+  row({ row }) {
+    return row && `${this.#scope} ${row}`;
+  }
+
+  async read(operation) {
+    const value = await load(this.job, this.row(operation));
+    this.note('read', { name: operation.name, row: operation.row, value });
+    return value;
+  }
+
+  async rewrite(operation) {
+    const row = this.row(operation);
+    const count = await load(this.job, row);
+    await this.block(operation.body);
+    store(this.job, row, count + 1);
+    this.record('effect', { operation, count });
+    if (!operation.again) return;
+    await this.block(operation.again);
+    store(this.job, row, count + 2);
+    this.record('effect', { operation: { ...operation, name: `${operation.name}-again` }, count: count + 1 });
+  }
+
+  async catch({ body, handler, raises }) {
+    try {
+      await this.block(body);
+    } catch (error) {
+      if (!this.isCatchable(error)) throw error;
+      await this.block(handler);
+      if (raises) throw error;
     }
   }
 
@@ -164,10 +205,10 @@ class Attempt {
     const { how, name } = operation;
     const credit = Credit(`${this.#scope} ${name}`);
     if (how === 'write') this.record('effect', { operation });
-    else if (how === 'add') this.record('effect', { operation, count: await increment(job) });
+    else if (how === 'add') this.record('effect', { operation, count: await increment(job, this.row(operation)) });
     else this.note('effect', { operation });
     if (how === 'send' || how === 'commit') job.send(banks, job.key, credit);
-    if (how === 'call' || how === 'commit') {
+    if (how === 'call' || how === 'commit' || operation.commits) {
       await (how === 'call' ? job.call(banks, job.key, credit) : job.commit());
       this.note('done', { name });
     }

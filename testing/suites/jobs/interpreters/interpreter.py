@@ -84,9 +84,21 @@ def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: obj
     return entry
 
 
-async def increment(flow: AsyncEntity) -> int:
-    count: int = await ready(flow.get())
-    flow.set(count + 1)
+async def load(flow: AsyncEntity, row: str | None) -> int:
+    """Reads a counter: that in a row, or else the entity's value."""
+    return await ready(flow.map("rows", int).get(row) if row else flow.get()) or 0
+
+
+def store(flow: AsyncEntity, row: str | None, count: int) -> None:
+    if row:
+        flow.map("rows", int).put(row, count)
+    else:
+        flow.set(count)
+
+
+async def increment(flow: AsyncEntity, row: str | None = None) -> int:
+    count = await load(flow, row)
+    store(flow, row, count + 1)
     return count
 
 
@@ -177,9 +189,6 @@ class Attempt:
             raise
         if is_failure and self.program["keeps"]:
             await job.keep_steps()
-        if self.unawaited:
-            # A task that began its step later would commit the entry that stands for the job's end. `wait` takes no task's error.
-            await asyncio.wait(self.unawaited)
         self.record("return")
 
     async def block(self, operations: list[Json]) -> None:
@@ -187,6 +196,17 @@ class Attempt:
             match operation["op"]:
                 case "give_up":
                     raise GiveUp("the program gives up")
+                case "fail":
+                    if not count_run(self.scope, operation["name"]):
+                        raise RuntimeError("the program fails")
+                case "branch":
+                    await self.block(operation.get("otherwise" if await self.read(operation) % 2 else "body", []))
+                case "while":
+                    while (count := await self.read(operation)) < len(operation["rounds"]):
+                        await self.block(operation["rounds"][count])
+                case "for":
+                    for block in operation["rounds"][await self.read(operation) :]:
+                        await self.block(block)
                 case "catch":
                     await self.catch(operation)
                 case "parallel":
@@ -194,15 +214,31 @@ class Attempt:
                 case "effect":
                     await self.effect(operation)
                 case "rewrite":
-                    count = await ready(self.job.get())
-                    await self.block(operation["body"])
-                    self.job.set(count + 1)
-                    self.record("effect", operation=operation, count=count)
+                    await self.rewrite(operation)
                 case "step" if operation.get("unawaited"):
                     await self.detach(operation)
                 case _:
                     if not await self.call(operation):
                         await self.block(operation.get("otherwise", []))
+
+    def row(self, operation: Json) -> str | None:
+        return f"{self.scope} {operation['row']}" if "row" in operation else None
+
+    async def read(self, operation: Json) -> int:
+        count = await load(self.job, self.row(operation))
+        self.note("read", name=operation["name"], row=operation.get("row"), value=count)
+        return count
+
+    async def rewrite(self, operation: Json) -> None:
+        row = self.row(operation)
+        count = await load(self.job, row)
+        await self.block(operation["body"])
+        store(self.job, row, count + 1)
+        self.record("effect", operation=operation, count=count)
+        if "again" in operation:
+            await self.block(operation["again"])
+            store(self.job, row, count + 2)
+            self.record("effect", operation=operation | {"name": f"{operation['name']}-again"}, count=count + 1)
 
     def is_catchable(self, error: BaseException) -> bool:
         return all(member in self.raised and not isinstance(member, GiveUp) for member in members(error))
@@ -226,7 +262,10 @@ class Attempt:
                 await ready(job.commit())
                 self.note("done", name=operation["name"])
             case "add":
-                self.record("effect", operation=operation, count=await increment(job))
+                self.record("effect", operation=operation, count=await increment(job, self.row(operation)))
+                if operation.get("commits"):
+                    await ready(job.commit())
+                    self.note("done", name=operation["name"])
             case "send":
                 self.note("effect", operation=operation)
                 job.send(banks, job.key, credit)
@@ -240,6 +279,9 @@ class Attempt:
             return await self.block(operation["body"])
         except Exception as error:
             if not self.is_catchable(error):
+                raise
+            if operation.get("raises"):
+                await self.block(operation["handler"])
                 raise
         await self.block(operation["handler"])
 
