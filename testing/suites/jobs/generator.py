@@ -5,7 +5,7 @@ import random
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .scenario import DEPLOY, KINDS, LIMITS, UNBOUNDED, Block, Json, Released, all_operations, comes_to_rest, may_hang_for_ever, operations
+from .scenario import DEPLOY, KINDS, LIMITS, RELEASES, UNBOUNDED, Block, Json, Released, all_operations, comes_to_rest, may_hang_for_ever, operations
 
 T = TypeVar("T")
 
@@ -35,6 +35,10 @@ class Generator:
         # So a program whose path depends on its reads has neither.
         self.follows_reads = not self.is_unversioned and self.chance(0.5)
         self.may_edit = self.has_deploy and not self.follows_reads
+        # funk knows the changes outside steps only by their order and their content (W26).
+        # So a deployment that edits a program with such changes leaves them alone, and only adds or only removes other operations.
+        self.has_effects = not self.may_edit or self.chance(0.5)
+        self.edited_releases = [self.random.choice(RELEASES)] if self.has_effects else RELEASES
         self.is_in_branch = self.is_in_handler = self.has_choice = self.has_unawaited = False
 
     def chance(self, share: float) -> bool:
@@ -186,16 +190,16 @@ class Generator:
     def operation(self, depth: int, is_alone: bool, may_wait: bool) -> Block:
         weights = {"step": 6, "update": 1.5, "give_up": 0.3}
         # Branches share the job's one transaction, so they change the entity only in steps (W23).
-        weights |= {} if self.is_in_branch else {"effect": 4}
+        weights |= {} if self.is_in_branch else {"effect": 4 * self.has_effects}
         # W26 does not check a job that has branches.
-        may_branch = not self.is_unversioned
+        may_branch = not (self.is_unversioned or (self.may_edit and self.has_effects))
         weights |= {"sleep": 1.5, "wait": 2, "event": 2.5, "race": 3} if may_wait else {}
         weights |= {"catch": 2.5, "parallel": 2.5 * may_branch} if depth else {}
         weights |= {"restart": 0.5, "fail": 0.8, "unawaited": 2 * (may_branch and not self.released.sdk and not self.follows_reads)} if is_alone else {}
         if depth and is_alone:
             # A job that the last release has begun has no recorded reads, but its loops must go on.
             weights |= {"loop": 2.5 * self.follows_reads}
-            weights |= {} if self.released.owner else {"rewrite": 1.5 + self.follows_reads, "branch": 5 * self.follows_reads}
+            weights |= {} if self.released.owner else {"rewrite": 1.5 * self.has_effects + self.follows_reads, "branch": 5 * self.follows_reads}
             # The handler of a failure cannot fail for good, so it would repeat what it has done about the error.
             weights |= {} if self.released.sdk or self.is_in_handler else {"undo": 1.5}
         operation: Json
@@ -208,9 +212,7 @@ class Generator:
             case "unawaited":
                 operation = self.unawaited_step()
             case "effect":
-                *before, operation = self.effect(may_read=is_alone)
-                if before:
-                    return [*before, operation]
+                return self.effect(may_read=is_alone)
             case "rewrite":
                 return self.rewrite(depth, may_wait)
             case "branch":
@@ -233,10 +235,23 @@ class Generator:
                 operation = self.parallel(depth, may_wait)
             case _:
                 return self.wait(sort, depth, is_alone)
-        return [operation | {"only": self.random.randint(1, 2)} if self.may_edit and self.chance(0.2) else operation]
+        return [operation]
 
     def block(self, most: int, depth: int, is_alone: bool = True, may_wait: bool = True) -> Block:
         return [each for _ in range(self.random.randint(1, most)) for each in self.operation(depth, is_alone, may_wait)]
+
+    def add_and_remove(self, block: Block) -> None:
+        """Leaves some operations out of one release."""
+        for operation in block:
+            if "only" in operation:
+                continue
+            has_effects = any(each["op"] in ("effect", "rewrite") for each in operations([operation]))
+            if not has_effects and operation["op"] not in ("wait", "event", "race") and self.chance(0.2):
+                operation["only"] = self.random.choice(self.edited_releases)
+            # A step in a `catch` decides which changes follow.
+            elif not self.has_effects:
+                for inner in (*(operation.get(field, []) for field in ("body", "handler", "otherwise")), *operation.get("branches", [])):
+                    self.add_and_remove(inner)
 
     def order(self, scenario: Json) -> Json:
         used = all_operations(scenario)
@@ -270,6 +285,8 @@ class Generator:
     def scenario(self) -> Json:
         kinds = {"plain": 1, "compensated": 2, "strict": 1, "complete": 3, "unmarked": 2}
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
+        if self.may_edit:
+            self.add_and_remove(scenario["job"])
         if not KINDS[scenario["kind"]].marks_steps:
             # Only a step without options can omit its mark.
             for _ in range(3):
@@ -289,6 +306,8 @@ class Generator:
         if KINDS[scenario["kind"]].handles_failures:
             self.signals, self.events, self.is_in_handler = HANDLER_SIGNALS, HANDLER_EVENTS, True
             scenario["failed"] = self.block(2, 1)
+            if self.may_edit:
+                self.add_and_remove(scenario["failed"])
             if self.chance(0.4):
                 scenario["keeps"] = True
             elif self.chance(0.25):
