@@ -63,6 +63,7 @@ const RESERVED: &[&str] = &[
     "timer",
     "token",
     "tries",
+    "turn",
     "value",
 ];
 

@@ -169,6 +169,16 @@ funk::declare_mutants! {
     CutOffStepRunsAgain = "cut-off-step-runs-again",
     /// A stored error that ends an attempt stays, so its step is never retried (rule W6).
     UnhandledErrorKept = "unhandled-error-kept",
+    /// A step runs again although its job has acted on its error (rule W6).
+    HandledErrorRunsAgain = "handled-error-runs-again",
+    /// Resuming a job runs a step again although the job has acted on its error (rule W6).
+    ResumptionRepeatsHandledStep = "resumption-repeats-handled-step",
+    /// A step counts as acting on an error although it was called before that (rule W6).
+    SiblingHandlesError = "sibling-handles-error",
+    /// A step stores its outcome after another has won its race (rule W8).
+    LoserCommits = "loser-commits",
+    /// A replay gets its outcomes in the order of its calls (rule W30).
+    ReplayIgnoresOrder = "replay-ignores-order",
     /// A step whose result cannot be stored runs again (rule W6).
     UnstorableResultRetried = "unstorable-result-retried",
     /// The result of a step does not reset the job's attempts (rule W7).

@@ -96,6 +96,8 @@ pub(super) fn step(
                 name: name(step)?,
                 reports_errors,
                 has_tries: query.parse("tries")? == Some(true),
+                race: query.raw("race").map(name).transpose()?.map(Into::into),
+                seen: query.parse("seen")?,
                 limit: limit(&mut query, reports_errors)?.map(Box::new),
             }
         }
@@ -107,11 +109,13 @@ pub(super) fn step(
         ("PUT", ["steps", step, "error"]) => {
             let data =
                 String::from_utf8(body).map_err(|_| Fault::invalid("an error must be UTF-8"))?;
+            let is_cut_off = query.parse("cut_off")? == Some(true);
             let message = data.lines().next().map(str::to_owned);
             let error = message.map(|message| StoredError {
                 message,
                 data,
-                is_final: false,
+                is_cut_off,
+                ..StoredError::default()
             });
             Step::Fail(name(step)?, error, plan(&mut query)?)
         }
@@ -150,6 +154,7 @@ fn wait(
         _ => Awaited::Signal,
     };
     let is_polled = query.parse("poll")? == Some(true);
+    let seen = query.parse("seen")?;
     let skipped = match awaited {
         Awaited::Event => query.parse("skip")?,
         _ => None,
@@ -166,6 +171,7 @@ fn wait(
         until: until.ok_or_else(|| Fault::invalid(TIME_USAGE))?,
         is_polled,
         skipped,
+        seen,
     })
 }
 

@@ -204,6 +204,10 @@ pub(super) enum Step {
         /// Whether the program wants the number of the try, and a transaction for it.
         has_tries: bool,
         limit: Option<Box<Limit>>,
+        /// The race that has started it.
+        race: Option<Box<str>>,
+        /// The calling code may know the outcomes of so many turns.
+        seen: Option<u32>,
     },
     Finish {
         name: String,
@@ -225,6 +229,7 @@ pub(super) enum Step {
         is_polled: bool,
         /// How many waits for this event have ended, if the program has replayed some.
         skipped: Option<u32>,
+        seen: Option<u32>,
     },
     AbandonWait,
     Suspend,

@@ -23,6 +23,8 @@ pub(super) enum Reply {
     /// Another success than 200 and 204, with its text.
     Status(StatusCode, String),
     Batch(Vec<Reply>),
+    /// The outcome of a step or a wait, with its turn (rule W30).
+    InTurn(Box<Reply>, u32),
     /// The caller, its mark as waiting if it holds the lock, and why it runs. The program sees neither this nor the following.
     Calling(BlobRef, Trace, Option<Calling>, Option<Arc<Cause>>),
     /// When the program has last seen the entity whose log it follows.
@@ -50,6 +52,7 @@ impl Reply {
         match self {
             Self::Value(Some(value)) => value.len(),
             Self::Json(json) => json.len(),
+            Self::InTurn(reply, _) => reply.bytes(),
             _ => 0,
         }
     }
@@ -65,6 +68,11 @@ impl Reply {
             Self::Json(text) => json!({"status": 200, "text": text}),
             Self::Status(status, text) => json!({"status": status.as_u16(), "text": text}),
             Self::Batch(replies) => replies.iter().map(Self::in_batch).collect(),
+            Self::InTurn(reply, turn) => {
+                let mut reply = reply.in_batch();
+                reply["turn"] = (*turn).into();
+                reply
+            }
         }
     }
 }
@@ -82,6 +90,9 @@ impl IntoResponse for Reply {
             Self::Value(Some(value)) => value.into_response(),
             Self::Json(text) => ([(CONTENT_TYPE, "application/json")], text).into_response(),
             Self::Status(status, text) => (status, text).into_response(),
+            Self::InTurn(reply, turn) => {
+                ([("funk-turn", turn.to_string())], *reply).into_response()
+            }
             Self::Batch(_) => Self::Json(self.in_batch().to_string()).into_response(),
         }
     }

@@ -1,10 +1,12 @@
 //! Carries out the operations on jobs, and those of a job on its steps and waits.
 
+use std::collections::BTreeMap;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::Error;
 use funk_state::internal::blob::{
-    self, Attempt, Awaited, Blob, Caller, JobChange, Outcomes, Waited,
+    self, Attempt, Awaited, Blob, Caller, InTurn, JobChange, Origin, Outcomes, Waited,
 };
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -15,21 +17,25 @@ use super::trace::{self, Trace};
 
 /// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.
 const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
+/// The step has lost its race, and nothing of it is stored.
+pub(super) const LOST: Reply = Reply::Status(StatusCode::PARTIAL_CONTENT, String::new());
 /// The program must respond at once.
 const SUSPENDED: Reply = Reply::Status(StatusCode::ACCEPTED, String::new());
 
 /// Lists of pairs, which are quicker to write and to parse than an object for each of thousands of outcomes.
-fn page(outcomes: &Outcomes<Bytes>) -> Reply {
-    let (mut texts, mut others) = (Vec::new(), Vec::new());
+fn page(outcomes: &Outcomes<Bytes>, job: &Attempt) -> Reply {
+    let (mut texts, mut others, mut turns) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (item, value) in &outcomes.rows {
+        turns.extend(job.turn_of(item).map(|turn| (item, turn)));
         match str::from_utf8(value) {
             Ok(text) => texts.push((item, text)),
             Err(_) => others.push((item, BASE64_STANDARD.encode(value))),
         }
     }
     let texts = serde_json::to_string(&texts).expect("strings always encode");
+    let turns = serde_json::to_string(&turns).expect("strings always encode");
     Reply::Json(format!(
-        r#"{{"text":{texts},"base64":{},"more":{}}}"#,
+        r#"{{"text":{texts},"base64":{},"turns":{turns},"more":{}}}"#,
         json!(others),
         outcomes.has_more
     ))
@@ -81,7 +87,7 @@ pub(super) fn caller(reports_errors: bool, is_in_try: bool) -> Caller {
     match (reports_errors, is_in_try) {
         (false, _) => Caller::Plain,
         (true, false) => Caller::Job,
-        (true, true) => Caller::Urgent,
+        (true, true) => Caller::Try,
     }
 }
 
@@ -92,54 +98,58 @@ impl Step {
         blob: &mut Blob,
         job: &Attempt,
         is_in_try: bool,
-    ) -> Result<Reply, Error> {
+    ) -> Result<InTurn<Reply>, Error> {
+        let without_turn = |reply| Ok((reply, None));
         match self {
-            Self::Get(name) => return Ok(Reply::Value(blob.step_result(job, &name).await?)),
-            Self::GetId(name) => {
-                return Ok(Reply::Value(
-                    blob.begun_id(job, &name).await?.map(Into::into),
-                ));
+            Self::Get(name) => {
+                return without_turn(Reply::Value(blob.step_result(job, &name).await?));
             }
-            Self::Replay => return Ok(page(&blob.next_outcomes(job).await?)),
+            Self::GetId(name) => {
+                let id = blob.begun_id(job, &name).await?;
+                return without_turn(Reply::Value(id.map(Into::into)));
+            }
+            Self::Replay => return without_turn(page(&blob.next_outcomes(job).await?, job)),
             Self::Begin {
                 name,
                 reports_errors,
                 has_tries,
                 limit,
+                race,
+                seen,
             } => {
-                let caller = caller(reports_errors, is_in_try);
-                return Ok(
-                    match blob
-                        .begin_step(job, &name, caller, limit.as_deref())
-                        .await?
-                    {
-                        blob::Step::Done(result) => Reply::Value(Some(result)),
-                        blob::Step::New(id, number) if has_tries => {
-                            Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
-                        }
-                        blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
-                        blob::Step::Failed(error) => {
-                            Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
-                        }
-                        blob::Step::Pending => PENDING,
-                    },
-                );
+                let (caller, race) = (caller(reports_errors, is_in_try), race.as_deref());
+                let origin = Origin { caller, race, seen };
+                let begun = blob.begin_step(job, &name, origin, limit.as_deref());
+                let (step, turn) = begun.await?;
+                let reply = match step {
+                    blob::Step::Done(result) => Reply::Value(Some(result)),
+                    blob::Step::New(id, number) if has_tries => {
+                        Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
+                    }
+                    blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
+                    blob::Step::Failed(error) => {
+                        Reply::Status(StatusCode::NON_AUTHORITATIVE_INFORMATION, error.data)
+                    }
+                    blob::Step::Pending => PENDING,
+                    blob::Step::Lost => LOST,
+                };
+                return Ok((reply, turn));
             }
             Self::Finish {
                 name,
                 result,
                 wants_permit,
             } => {
-                blob.finish_step(job, &name, result).await?;
+                let turn = blob.finish_step(job, &name, result).await?;
                 if wants_permit && let Some(prefix) = blob.permit_next(job, &name).await? {
                     let hex = String::from_iter(prefix.iter().map(|byte| format!("{byte:02x}")));
-                    return Ok(Reply::Value(Some(hex.into())));
+                    return Ok((Reply::Value(Some(hex.into())), turn));
                 }
+                return Ok((Reply::Done, turn));
             }
             Self::Fail(name, error, plan) => {
-                if blob.fail_step(job, &name, error, plan).await? {
-                    return Ok(PENDING);
-                }
+                let (is_retried, turn) = blob.fail_step(job, &name, error, plan).await?;
+                return Ok((if is_retried { PENDING } else { Reply::Done }, turn));
             }
             Self::Unhandled(name) => job.note_unhandled(&name),
             Self::Wait {
@@ -147,10 +157,14 @@ impl Step {
                 awaited,
                 until,
                 is_polled,
+                seen,
                 ..
             } => {
                 let is_race = matches!(awaited, Awaited::Race(_));
-                return Ok(match blob.poll_wait(job, &name, awaited, until).await? {
+                let (caller, race) = (caller(is_polled, is_in_try), None);
+                let origin = Origin { caller, race, seen };
+                let (waited, turn) = blob.poll_wait(job, &name, awaited, until, origin).await?;
+                let reply = match waited {
                     Waited::Received(source, value) if is_race => Reply::Json(
                         with_body(
                             json!({"type": source.label(), "name": source.name()}),
@@ -165,10 +179,11 @@ impl Step {
                     Waited::TimedOut => Reply::Done,
                     Waited::Pending if is_polled => PENDING,
                     Waited::Pending => blob.begin_waiting(job).await.map(|()| SUSPENDED)?,
-                });
+                };
+                return Ok((reply, turn));
             }
             Self::AbandonWait => job.abandon_wait(),
-            Self::Suspend => return job.suspend().map(|()| SUSPENDED),
+            Self::Suspend => return job.suspend().map(|()| (SUSPENDED, None)),
             Self::SetResult(result) => blob.set_result(job, result).await?,
             // The owner keeps such a job unasked.
             Self::Keep { if_exhausted: true } => {}
@@ -180,6 +195,6 @@ impl Step {
             } => job.exhaust(None, reason),
             Self::GiveUp { reason, .. } => job.give_up(reason),
         }
-        Ok(Reply::Done)
+        without_turn(Reply::Done)
     }
 }

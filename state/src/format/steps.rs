@@ -27,6 +27,9 @@ pub(crate) const BEGUN: &str = "begun/";
 /// Begins the row with the result of a step.
 pub(crate) const STEP: &str = "step/";
 
+/// Begins the rows with the order of the outcomes (rule W30).
+pub(crate) const ORDER: &str = "order/";
+
 /// The row from which the ids of the steps are derived.
 pub(crate) const SEED: &str = "seed";
 /// Steps may have run without a mark (rule W18).
@@ -115,6 +118,26 @@ pub(crate) fn event_row(wait: &str) -> String {
 
 pub(crate) fn begun_row(step: &str) -> String {
     format!("{BEGUN}{step}")
+}
+
+/// The prefix of the rows with the order of a job, or of the handler of its failure.
+pub(crate) fn order_rows(has_failed: bool) -> &'static str {
+    match has_failed {
+        true => "order/handler/",
+        false => "order/job/",
+    }
+}
+
+pub(crate) fn order_row(has_failed: bool, number: u32) -> String {
+    format!("{}{number:08x}", order_rows(has_failed))
+}
+
+/// The item by which the order names the outcome in this row. A signal or an event is the outcome of its wait.
+pub(crate) fn order_item(row: &str) -> String {
+    match row.split_once('/') {
+        Some(("signal" | "event", wait)) => wait_row(wait),
+        _ => row.to_owned(),
+    }
 }
 
 /// The prefix of some rows of one name. The length keeps names with a slash apart.
@@ -278,7 +301,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 /// The error of a step's action (rule W6).
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
 pub struct StoredError {
     /// For operators.
@@ -287,6 +310,23 @@ pub struct StoredError {
     pub data: String,
     /// Whether the step's own policy allows no further attempt.
     pub is_final: bool,
+    /// Whether the job itself has stopped the step.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
+    /// Whether the job has acted on the error, so that the step must not run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_acted_on: bool,
+    /// Whether that act may have come from a parallel branch, which has not seen the error.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_parallel: bool,
+}
+
+impl StoredError {
+    /// When it has occurred, if an SDK of release 0.1.4 has stored it. Those ordered errors by this time, each in a unit of its own.
+    pub(crate) fn time(&self) -> Option<f64> {
+        let data: serde_json::Value = serde_json::from_str(self.data.split_once('\n')?.1).ok()?;
+        data.get("at").or(data.get(0))?.as_f64()
+    }
 }
 
 /// The state of a wait, a sleep or a race.
@@ -471,6 +511,7 @@ mod tests {
             message: "m".to_owned(),
             data: "d".to_owned(),
             is_final: true,
+            ..StoredError::default()
         };
         assert_eq!(
             serde_json::to_string(&(mailbox, deadline, error, Begun::default())).unwrap(),
@@ -511,6 +552,40 @@ mod tests {
             [kept_map_of("j"), successor_row("j")],
             ["funk.kept j", "successor/j"]
         );
+    }
+
+    #[test]
+    fn golden_rows_of_the_order_and_of_errors_that_were_acted_on() {
+        assert_eq!(
+            [order_row(false, 10), order_row(true, 0)],
+            ["order/job/0000000a", "order/handler/00000000"]
+        );
+        let error = StoredError {
+            is_cut_off: true,
+            is_acted_on: true,
+            is_parallel: true,
+            ..StoredError::default()
+        };
+        assert_eq!(
+            serde_json::to_string(&error).unwrap(),
+            r#"{"message":"","data":"","is_final":false,"is_cut_off":true,"is_acted_on":true,"is_parallel":true}"#
+        );
+    }
+
+    #[test]
+    fn golden_times_in_the_errors_of_released_sdks() {
+        let data = [
+            "E: e\n{\"at\": 1.5}",
+            "E: e\n[2,[\"error\"]]",
+            "E: e\n[]",
+            "7",
+        ];
+        let error = |data: &str| StoredError {
+            data: data.to_owned(),
+            ..StoredError::default()
+        };
+        let times = data.map(|data| error(data).time());
+        assert_eq!(times, [Some(1.5), Some(2.0), None, None]);
     }
 
     #[test]

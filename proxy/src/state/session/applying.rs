@@ -125,7 +125,7 @@ impl Session {
                 self.has_committed = true;
                 if let Some(mut blob) = self.end()? {
                     if let Some(job) = &self.admission.job {
-                        Box::pin(blob.store_notes(job))
+                        Box::pin(blob.store_notes(job, self.journals.current.is_none()))
                             .await
                             .map_err(|error| self.admission.excuse(error))?;
                     }
@@ -205,7 +205,7 @@ impl Session {
         let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
         let is_in_try = self.journals.current.is_some();
         let reply = step.apply(self.lock().await?, &job, is_in_try).await;
-        let reply = reply.map_err(|error| self.admission.excuse(error))?;
+        let (reply, turn) = reply.map_err(|error| self.admission.excuse(error))?;
         if let Reply::Status(StatusCode::CREATED, text) = &reply {
             // The number of the try follows the id, if the program has asked for tries.
             let id = text.split_once(' ').map(|(id, _)| id);
@@ -228,7 +228,10 @@ impl Session {
             return Err(error.into());
         }
         finished.iter().for_each(|name| job.note_progress(name));
-        Ok(reply)
+        Ok(match turn {
+            Some(turn) => Reply::InTurn(Box::new(reply), turn),
+            None => reply,
+        })
     }
 
     async fn change(&mut self, change: Change) -> Result<Reply, Fault> {

@@ -11,6 +11,7 @@ use crate::state::collections::hash;
 use crate::state::fault::Fault;
 use crate::state::operation::{Operation, Step};
 use crate::state::reply::Reply;
+use crate::state::steps::LOST;
 
 /// A journal is recorded up to this size. That is far more than one commit holds, because a row may be written repeatedly.
 const MAX_JOURNAL_BYTES: usize = 16 << 20;
@@ -172,6 +173,16 @@ impl Session {
             && !mutated(Mutant::FailedTryCommits)
         {
             self.roll_back_branch();
+        }
+        if let Operation::Step(Step::Finish { name, .. } | Step::Fail(name, ..)) = &operation
+            && self
+                .admission
+                .job
+                .as_ref()
+                .is_some_and(|job| job.is_loser(name))
+        {
+            self.roll_back_branch();
+            return Ok(LOST);
         }
         // Boxed, to keep the future of every request small.
         Box::pin(self.hold_branch()).await?;

@@ -1,6 +1,8 @@
 //! [`Branches`]: what the concurrent parts of one attempt are doing, which decides when it ends (rule W8).
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use funk::runtime::Environment;
@@ -10,6 +12,19 @@ use crate::mutants::{Mutant, mutated};
 
 /// How long a branch may take from one step to the next, while another waits.
 pub(super) const SETTLING_TIME: Duration = Duration::from_millis(1);
+
+/// Unlike `yield_now`, it does not wait for the runtime to poll its sockets.
+pub(super) async fn poll_other_branches() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
 
 #[derive(Default)]
 struct State {

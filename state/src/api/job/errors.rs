@@ -50,7 +50,8 @@ pub(super) fn cut_off(after: Duration) -> StoredError {
     StoredError {
         message: CUT_OFF.to_owned(),
         data: after.as_millis().to_string(),
-        is_final: false,
+        is_cut_off: true,
+        ..StoredError::default()
     }
 }
 
@@ -133,7 +134,7 @@ impl ErrorTypes {
             data: typed
                 .filter(|data| data.len() <= MAX_STEP_ERROR_BYTES)
                 .unwrap_or_default(),
-            is_final: false,
+            ..StoredError::default()
         }
     }
 

@@ -79,8 +79,7 @@ impl<T: EntityState> Jobs<T> {
                 permit: Default::default(),
                 replay: Default::default(),
                 raised: Default::default(),
-                reporting: Default::default(),
-                racing: Default::default(),
+                turns: Default::default(),
             });
             let job = Job {
                 run: run.clone(),
@@ -123,18 +122,9 @@ impl Run {
         let texts = Vec::from_iter(causes(error).map(|cause| shortened(&cause.to_string())));
         let is_timeout = causes(error).any(|cause| cause.is::<tokio::time::error::Elapsed>());
         let raised = lock(&self.raised);
-        if let Some(at) = raised.iter().rposition(|(_, text)| {
-            text.as_ref()
-                .map_or(is_timeout, |text| texts.contains(text))
-        }) {
-            self.attempt.note_unhandled(&raised[at].0);
-            // The branches that this error has cut off run again with it.
-            for (cut_off, _) in raised[at + 1..]
-                .iter()
-                .take_while(|(_, text)| text.is_none())
-            {
-                self.attempt.note_unhandled(cut_off);
-            }
+        let is_cause = |text: &Option<_>| text.as_ref().map_or(is_timeout, |it| texts.contains(it));
+        if let Some((step, _)) = raised.iter().rfind(|(_, text)| is_cause(text)) {
+            self.attempt.note_unhandled(step);
         }
         // Such as a row of a map that another version of the program has written.
         if error

@@ -8,6 +8,7 @@ mod outcomes;
 mod permit;
 mod replay;
 mod steps;
+mod turns;
 pub(crate) mod unread;
 pub(crate) mod waits;
 
@@ -37,6 +38,7 @@ use crate::shell::execution::{Execution, Reply, Request};
 use crate::shell::records::locking::Outcome;
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::Steps;
+use crate::shell::transaction::steps::results::{Caller, InTurn, Origin};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use branches::Branches;
@@ -91,9 +93,7 @@ struct Run {
     kind: String,
     branches: Branches,
     replay: Mutex<replay::Replay>,
-    /// The steps of the current race. Those that lose are not noted as cut off, because the race stores its winner.
-    racing: Mutex<Vec<String>>,
-    reporting: tokio::sync::Mutex<()>,
+    turns: Mutex<turns::Turns>,
     error_types: Arc<ErrorTypes>,
     /// The version of the job's code.
     version: u32,
@@ -244,10 +244,14 @@ impl<T: EntityState> Job<T> {
         run.check_unlocked()?;
         let _open = run.branches.open();
         let is_own = !is_in_step();
+        let seen = is_own.then(|| lock(&run.turns).seen());
         let updated = self.transact(None, |mut entity: Entity<T>| async move {
             entity.steps().note_going_on(attempt).await?;
             if attempt.read(|state| state.has_unstored()) {
                 entity.steps().store_notes(attempt, None).await?;
+            }
+            if attempt.read(|state| !state.errors.is_empty()) {
+                entity.steps().note_acting(attempt, seen, None).await?;
             }
             let result = change(entity).await?;
             if is_own {
@@ -372,6 +376,25 @@ impl Run {
                 .map(|()| result)
         });
         self.or_abort(committed.await).await
+    }
+
+    /// Like [`commit`](Self::commit), for an operation that yields an outcome.
+    async fn commit_outcome<R>(
+        &self,
+        transaction: Transaction,
+        result: Result<InTurn<R>, Error>,
+    ) -> (R, turns::Turn<'_>) {
+        let result = result.map(|(outcome, turn)| (outcome, self.claim(turn)));
+        self.commit(transaction, result).await
+    }
+
+    /// Describes the running code to the owner. `caller` applies unless that code belongs to a try.
+    fn origin<'a>(&self, caller: Caller, race: Option<&'a str>) -> Origin<'a> {
+        Origin {
+            caller: if is_in_step() { Caller::Try } else { caller },
+            race,
+            seen: Some(lock(&self.turns).seen()),
+        }
     }
 
     async fn keep_steps(&self) {

@@ -141,6 +141,6 @@ impl<T: EntityState> Job<T> {
         };
         let policy = RetryPolicy::default().max_backoff(MAX_POLL_INTERVAL);
         let options = StepOptions::new().policy(policy);
-        self.run.step(name, Some(options), ask).await
+        self.run.step(name, None, Some(options), ask).await
     }
 }

@@ -1,11 +1,10 @@
 //! Gives a job the outcomes of its earlier attempts without a transaction for each (rule W11).
 
-use std::future::poll_fn;
-use std::task::Poll;
-
 use funk::internal::lock;
 
 use super::Run;
+use super::branches::poll_other_branches;
+use super::turns::Turn;
 use crate::format::record::State;
 use crate::format::steps::{Source, event_row, event_wait, signal_row, step_row, wait_row};
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
@@ -15,19 +14,6 @@ const OUTCOMES_PER_POLL: usize = 256;
 
 /// The rows of all pages, in order of their items. Each value is taken once.
 pub(super) type Replay = Vec<(String, Option<State>)>;
-
-/// Unlike `yield_now`, it does not wait for the runtime to poll its sockets.
-async fn poll_other_branches() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
 
 impl Run {
     pub(super) async fn load_replay(&self) {
@@ -49,7 +35,7 @@ impl Run {
     }
 
     /// `None`, here and below: a transaction has to decide.
-    async fn take_replayed(&self, name: &str, item: &str) -> Option<State> {
+    async fn take_replayed(&self, name: &str, item: &str) -> Option<(State, Turn<'_>)> {
         let found = lock(&self.replay).binary_search_by(|(own, _)| own.as_str().cmp(item));
         let at = found.ok()?;
         // A step that this outcome has cut off must be cut off again, or its next use would get that error (rule W6).
@@ -57,22 +43,23 @@ impl Run {
             let _open = self.branches.open();
             poll_other_branches().await;
         }
-        lock(&self.replay)[at]
-            .1
-            .take()
-            .filter(|_| self.attempt.update(|state| state.use_replayed(name)))
+        let value = lock(&self.replay)[at].1.take()?;
+        let is_used = self.attempt.update(|state| state.use_replayed(name));
+        is_used.then(|| (value, self.claim(self.attempt.turn_of(item))))
     }
 
     pub(super) async fn replayed_step(&self, name: &str) -> Option<State> {
         self.check_unlocked().ok()?;
-        self.take_replayed(name, &step_row(name)).await
+        let (result, turn) = self.take_replayed(name, &step_row(name)).await?;
+        turn.wait().await;
+        Some(result)
     }
 
     pub(super) async fn replayed_wait(
         &self,
         name: &str,
         awaited: &Awaited,
-    ) -> Option<Waited<State>> {
+    ) -> Option<(Waited<State>, Turn<'_>)> {
         let number = self.attempt.read(|state| state.event_count(name));
         let (wait, source) = match awaited {
             Awaited::Race(_) => return None,
@@ -88,12 +75,12 @@ impl Run {
             }
         };
         let waited = if let Some((source, row)) = source
-            && let Some(value) = self.take_replayed(&wait, &row).await
+            && let Some((value, turn)) = self.take_replayed(&wait, &row).await
         {
-            Waited::Received(source, value)
+            (Waited::Received(source, value), turn)
         } else {
-            self.take_replayed(&wait, &wait_row(&wait)).await?;
-            Waited::TimedOut
+            let (_, turn) = self.take_replayed(&wait, &wait_row(&wait)).await?;
+            (Waited::TimedOut, turn)
         };
         if let Awaited::Event = awaited {
             self.attempt.skip_events(name, number + 1);

@@ -1,5 +1,6 @@
 //! The steps of a [`Job`].
 
+use std::future::pending;
 use std::time::Duration;
 
 use funk::internal::lock;
@@ -8,23 +9,26 @@ use funk_history::trace::{Source, Stage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::branches::{OnDrop, SETTLING_TIME};
+use super::branches::OnDrop;
 use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
 use super::options::{StepOptions, StepTry};
 use super::permit::Permit;
-use super::{Job, Run, Updated, is_in_step};
+use super::turns::Turn;
+use super::{Job, Run, Updated};
 use crate::api::client::CAUSE;
 use crate::api::collections::to_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
+use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::tries::Plan;
 use crate::format::json;
 use crate::format::position::Effects;
 use crate::format::record::{RecordKey, State};
 use crate::format::steps::{StoredError, step_row};
 use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::Transaction;
 use crate::shell::transaction::access::Reader;
-use crate::shell::transaction::steps::results::{Caller, Step};
+use crate::shell::transaction::steps::results::{Caller, Origin, Step};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{RetryPolicy, shortened};
 use crate::types::step_limit::Limit;
@@ -49,6 +53,7 @@ impl<T: EntityState> Job<T> {
     ///
     /// That of `action`, as a [`StepError`](crate::StepError) with the same text, unless its type is [registered](crate::Kind::step_error).
     /// If the job handles it and continues, later attempts get it without running `action`. If the job returns it, the step runs again.
+    /// If the job continues and returns it later, the job fails for good.
     ///
     /// ```
     /// use std::time::Duration;
@@ -78,7 +83,7 @@ impl<T: EntityState> Job<T> {
     {
         let mut action = Some(action);
         self.run
-            .step(name, None, |own| {
+            .step(name, None, None, |own| {
                 action.take().expect("only a policy retries")(own.id)
             })
             .await
@@ -102,7 +107,7 @@ impl<T: EntityState> Job<T> {
     {
         let options = StepOptions::new().policy(policy);
         self.run
-            .step(name, Some(options), |own| action(own.id))
+            .step(name, None, Some(options), |own| action(own.id))
             .await
     }
 
@@ -136,7 +141,7 @@ impl<T: EntityState> Job<T> {
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
-        self.run.step(name, Some(options), action).await
+        self.run.step(name, None, Some(options), action).await
     }
 
     /// A step that is a transaction on the entity. Its result is committed with its changes, so it takes effect exactly once.
@@ -155,23 +160,24 @@ impl<T: EntityState> Job<T> {
         R: Serialize + DeserializeOwned,
     {
         let run = &*self.run;
+        let origin = run.origin(Caller::Update, None);
         if let Some(stored) = run.replayed_step(name).await {
             return Ok(run
                 .or_abort(run.decode_result(&stored, None, json::decode_entry))
                 .await);
         }
         let _open = run.open_step(name).await?;
-        let mut failure = None;
-        let (own_error, is_nested) = (&mut failure, is_in_step());
+        let (mut failure, mut turn) = (None, run.claim(None));
+        let (own_error, own_turn) = (&mut failure, &mut turn);
+        let is_nested = origin.caller == Caller::Try;
         let updated = self.transact(Some(name), move |mut entity| async move {
             let mut steps = entity.steps();
             steps
-                .reach_step(&run.attempt, name, Caller::Urgent, is_nested, Effects::NONE)
+                .reach_step(&run.attempt, name, origin.caller, is_nested, Effects::NONE)
                 .await?;
-            match steps
-                .begin_step(&run.attempt, name, Caller::Urgent, None)
-                .await?
-            {
+            let (step, number) = steps.begin_step(&run.attempt, name, origin, None).await?;
+            *own_turn = run.claim(number);
+            match step {
                 Step::Done(stored) => {
                     return Ok(Update::Stored(run.decode_result(
                         &stored,
@@ -180,20 +186,19 @@ impl<T: EntityState> Job<T> {
                     )?));
                 }
                 Step::Failed(error) => return Ok(Update::Failed(error)),
-                Step::New(..) | Step::Pending => {}
+                Step::New(..) | Step::Pending | Step::Lost => {}
             }
             let result =
                 change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
             let stored = run.encode(name, &result, run.version)?;
-            entity
-                .steps()
-                .finish_step(&run.attempt, name, stored)
-                .await?;
+            let mut steps = entity.steps();
+            *own_turn = run.claim(steps.finish_step(&run.attempt, name, stored).await?);
             Ok(Update::New(result))
         });
         let Updated(updated) = run.or_abort(updated.await).await;
         if let Some(error) = failure {
-            run.report(name, &error, None).await;
+            let (_, turn) = run.report(name, &error, None).await;
+            turn.wait().await;
             return Err(run.raise_new(name, error));
         }
         let library_error = |error: BoxError| {
@@ -201,14 +206,16 @@ impl<T: EntityState> Job<T> {
                 .downcast::<Error>()
                 .expect("the change has not failed")
         };
-        match run.or_abort(updated.map_err(library_error)).await {
+        let result = match run.or_abort(updated.map_err(library_error)).await {
             Update::New(result) => {
                 run.attempt.note_progress(name);
-                Ok(result)
+                result
             }
-            Update::Stored(result) => Ok(result),
-            Update::Failed(error) => Err(run.replay(name, error).await),
-        }
+            Update::Stored(result) => result,
+            Update::Failed(error) => return Err(run.replay(name, error, turn).await),
+        };
+        turn.wait().await;
+        Ok(result)
     }
 
     /// The stored result of a step, if it has one. It runs nothing. To find out what to undo, use [`begun`](Self::begun). Cancel safe.
@@ -278,6 +285,8 @@ struct Unfinished<'a> {
     run: &'a Run,
     name: &'a str,
     is_limited: bool,
+    /// A race stores its winner, so its losers are not noted as cut off.
+    is_raced: bool,
     since: Option<Time>,
 }
 
@@ -286,7 +295,6 @@ impl Drop for Unfinished<'_> {
         let Run {
             attempt,
             shell,
-            racing,
             branches,
             ..
         } = self.run;
@@ -294,15 +302,14 @@ impl Drop for Unfinished<'_> {
         if attempt.is_suspended() || branches.is_aborted() {
             return;
         }
-        if lock(racing).iter().any(|step| step == self.name) {
+        if self.is_raced {
             if mutated(Mutant::LoserKeepsPlace) {
                 return;
             }
-            // It may have begun or queued while the race's outcome was being committed.
             attempt.update(|state| state.drop_loser(self.name));
         } else if !mutated(Mutant::CutOffStepRunsAgain) {
             let error = cut_off(shell.node.environment().now().since(since));
-            attempt.update(|state| state.cut_off(self.name, error));
+            attempt.update(|state| state.fail_step(self.name, error));
             self.run.remember(self.name, None);
         }
         if self.is_limited {
@@ -316,6 +323,7 @@ impl Run {
     pub(super) async fn step<R, E, F>(
         &self,
         name: &str,
+        race: Option<&str>,
         options: Option<StepOptions<'_>>,
         mut action: impl FnMut(StepTry) -> F,
     ) -> Result<R, BoxError>
@@ -324,6 +332,7 @@ impl Run {
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
+        let origin = self.origin(Caller::Job, race);
         let has_options = options.is_some();
         let options = options.unwrap_or_default();
         let decode =
@@ -338,18 +347,23 @@ impl Run {
             run: self,
             name,
             is_limited: options.limit.is_some(),
+            is_raced: race.is_some(),
             since: Some(called_at),
         };
         loop {
-            let step = match self.use_permit(name, has_options) {
-                Some(id) => Step::New(id, 1),
-                None => Box::pin(self.begin(name, options.limit.as_deref())).await,
+            let (step, turn) = match self.use_permit(name, has_options) {
+                Some(id) => (Step::New(id, 1), self.claim(None)),
+                None => Box::pin(self.begin(name, origin, options.limit.as_deref())).await,
             };
             unfinished.since = matches!(step, Step::New(..) | Step::Pending).then_some(called_at);
             let (id, number) = match step {
                 Step::New(id, number) => (id, number),
-                Step::Done(stored) => return Ok(self.or_abort(decode(stored)).await),
-                Step::Failed(error) => return Err(self.replay(name, error).await),
+                Step::Done(stored) => {
+                    turn.wait().await;
+                    return Ok(self.or_abort(decode(stored)).await);
+                }
+                Step::Failed(error) => return Err(self.replay(name, error, turn).await),
+                Step::Lost => return pending().await,
                 Step::Pending => {
                     self.pause(Some(name)).await;
                     continue;
@@ -374,17 +388,20 @@ impl Run {
                     if let Ok(stored) = &stored {
                         trace.note(|| Stage::Writes(String::from_utf8_lossy(&stored.data).into()));
                     }
-                    Box::pin(self.finish(name, stored)).await;
+                    let turn = Box::pin(self.finish(name, stored)).await;
                     trace.reach(|| Stage::Committed).await;
                     unfinished.since = None;
+                    turn.wait().await;
                     return Ok(result);
                 }
                 Err(error) => {
                     trace.note(|| Stage::Failed(error.to_string()));
                     let gives_up = reason_to_give_up(&error).is_some();
                     let plan = (!gives_up).then(|| options.plan(&error, number)).flatten();
-                    if !Box::pin(self.report(name, &error, plan)).await {
+                    let (is_retried, turn) = Box::pin(self.report(name, &error, plan)).await;
+                    if !is_retried {
                         unfinished.since = None;
+                        turn.wait().await;
                         return Err(self.raise_new(name, error));
                     }
                 }
@@ -413,68 +430,85 @@ impl Run {
         to_json(result, version).map_err(|error| self.attempt.cannot_store(Some(name), error))
     }
 
-    async fn begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
-        let step = self.ask_to_begin(name, limit).await;
-        match limit.filter(|_| matches!(step, Step::Pending)) {
+    async fn begin(
+        &self,
+        name: &str,
+        origin: Origin<'_>,
+        limit: Option<&Limit>,
+    ) -> (Step<State>, Turn<'_>) {
+        let begun = self.ask_to_begin(name, origin, limit).await;
+        match limit.filter(|_| matches!(begun.0, Step::Pending)) {
             Some(own) if self.attempt.await_admission(name, own).await => {
-                self.ask_to_begin(name, limit).await
+                self.ask_to_begin(name, origin, limit).await
             }
-            _ => step,
+            _ => begun,
         }
     }
 
-    async fn ask_to_begin(&self, name: &str, limit: Option<&Limit>) -> Step<State> {
-        // A step inside a running try must not be held up, or that try could not finish either.
-        let is_nested = is_in_step();
-        let caller = if is_nested {
-            Caller::Urgent
-        } else {
-            Caller::Job
-        };
+    async fn ask_to_begin(
+        &self,
+        name: &str,
+        origin: Origin<'_>,
+        limit: Option<&Limit>,
+    ) -> (Step<State>, Turn<'_>) {
+        let (caller, is_nested) = (origin.caller, origin.caller == Caller::Try);
         let mut transaction = self.open().await;
         let mut steps = self.steps(&mut transaction);
         let reached = steps.reach_step(&self.attempt, name, caller, is_nested, Effects::NONE);
         let step = match reached.await {
-            Ok(_) => steps.begin_step(&self.attempt, name, caller, limit).await,
+            Ok(_) => steps.begin_step(&self.attempt, name, origin, limit).await,
             Err(error) => Err(error),
         };
-        self.commit(transaction, step).await
+        self.commit_outcome(transaction, step).await
     }
 
-    async fn finish(&self, name: &str, result: Result<State, Error>) {
+    /// Opens the transaction for the outcome of a step. A loser waits here until its race drops it.
+    async fn open_for_outcome(&self, name: &str) -> Transaction {
+        let transaction = self.open().await;
+        if !self.attempt.is_loser(name) {
+            return transaction;
+        }
+        drop(transaction);
+        pending().await
+    }
+
+    async fn finish(&self, name: &str, result: Result<State, Error>) -> Turn<'_> {
         let result = self.or_abort(result).await;
-        let mut transaction = self.open().await;
+        let mut transaction = self.open_for_outcome(name).await;
         let mut steps = self.steps(&mut transaction);
-        let finished = match steps.finish_step(&self.attempt, name, result).await {
-            Ok(()) if !self.marks_steps => steps.permit_next(&self.attempt, name).await,
-            finished => finished.map(|()| None),
+        let finished = async {
+            let turn = self.claim(steps.finish_step(&self.attempt, name, result).await?);
+            match self.marks_steps {
+                true => Ok((None, turn)),
+                false => Ok((steps.permit_next(&self.attempt, name).await?, turn)),
+            }
         };
-        let prefix = self.commit(transaction, finished).await;
+        let finished = finished.await;
+        let (prefix, turn) = self.commit(transaction, finished).await;
         let since = self.shell.node.environment().now();
         *lock(&self.permit) = prefix.map(|prefix| Permit { prefix, since });
         self.attempt.note_progress(name);
+        turn
     }
 
     /// Tells the owner of an action's error. Returns whether the plan retries the step.
-    async fn report(&self, name: &str, error: &BoxError, plan: Option<Plan>) -> bool {
+    async fn report(&self, name: &str, error: &BoxError, plan: Option<Plan>) -> (bool, Turn<'_>) {
         let stored = (!error.is::<NotYet>()).then(|| self.error_types.store(error));
-        // One at a time, so that the job can drop a second step that fails before its error is noted.
-        let _turn = self.reporting.lock().await;
-        if let (Some(stored), None) = (&stored, plan) {
-            self.attempt
-                .update(|state| state.fail_step(name, stored.clone()));
-            return false;
+        if let (Some(stored), None, false) = (&stored, plan, self.attempt.is_loser(name)) {
+            let noted = |state: &mut AttemptState| state.fail_step(name, stored.clone());
+            return (false, self.claim(self.attempt.update(noted)));
         }
-        let mut transaction = self.open().await;
+        let mut transaction = self.open_for_outcome(name).await;
         let is_retried = self
             .steps(&mut transaction)
             .fail_step(&self.attempt, name, stored, plan)
             .await;
-        self.commit(transaction, is_retried).await
+        self.commit_outcome(transaction, is_retried).await
     }
 
-    async fn replay(&self, name: &str, mut stored: StoredError) -> BoxError {
+    async fn replay(&self, name: &str, mut stored: StoredError, turn: Turn<'_>) -> BoxError {
         if let Some(after) = cut_off_after(&stored) {
+            drop(turn);
             let _dropped = OnDrop(|| self.remember(name, None));
             self.shell
                 .node
@@ -482,10 +516,11 @@ impl Run {
                 .sleep(after + CUT_OFF_MARGIN)
                 .await;
             stored.data.clear();
+        } else {
+            // The steps that this error has cut off must first get their own errors, which have no turn.
+            self.settle().await;
+            turn.wait().await;
         }
-        // The other branches replay their steps first, because this error may cut them off.
-        self.commit(self.open().await, Ok(())).await;
-        self.shell.node.environment().sleep(SETTLING_TIME).await;
         let unreadable = || {
             Error::new(
                 ErrorKind::Unreadable,

@@ -4,7 +4,6 @@ use std::fmt;
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use funk::internal::lock;
 use funk::transport::BoxFuture;
 use futures_util::future::{maybe_done, select_all};
 use serde::Serialize;
@@ -13,11 +12,13 @@ use tokio::sync::Notify;
 
 use super::branches::OnDrop;
 use super::options::{StepOptions, StepTry};
+use super::turns::Turn;
 use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::position::Effects;
 use crate::format::record::State;
 use crate::format::steps::Source;
+use crate::shell::transaction::steps::results::{Caller, Origin};
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 
@@ -175,9 +176,9 @@ impl<'a> Race<'a> {
         E: Into<BoxError> + 'a,
         F: Future<Output = Result<R, E>> + Send + 'a,
     {
-        let (run, own) = (self.run, name.to_owned());
+        let (run, own, race) = (self.run, name.to_owned(), self.name.clone());
         let step = async move {
-            let result = run.step(&own, options, action).await?;
+            let result = run.step(&own, Some(&race), options, action).await?;
             Ok(run.encode(&own, &result, VERSION)?)
         };
         self.sources.push(Source::Step(name.to_owned()));
@@ -193,10 +194,8 @@ impl<'a> Race<'a> {
 
     async fn decide(self) -> Result<Option<Named>, BoxError> {
         let run = self.run;
-        let _racing = OnDrop(|| lock(&run.racing).clear());
         let mut steps = Vec::new();
         for (name, step) in self.steps {
-            lock(&run.racing).push(name.clone());
             steps.push((name, maybe_done(step)));
         }
         let has_ended = Notify::new();
@@ -211,26 +210,29 @@ impl<'a> Race<'a> {
                 has_ended.notify_one();
             }
         };
-        let name = match run
+        let awaited = Awaited::Race(self.sources);
+        let (waited, turn) = run
             .wait(
                 &self.name,
-                Awaited::Race(self.sources),
+                awaited,
                 self.timeout,
                 Box::pin(beside),
                 &has_ended,
             )
-            .await?
-        {
+            .await?;
+        steps.retain(|(step, _)| matches!(&waited, Waited::Step(winner) if winner == step));
+        let name = match waited {
             Waited::Received(source, value) => {
-                return Ok(Some(Named {
-                    name: source.name().to_owned(),
-                    value,
-                }));
+                turn.wait().await;
+                let name = source.name().to_owned();
+                return Ok(Some(Named { name, value }));
             }
             Waited::Step(name) => name,
-            Waited::TimedOut | Waited::Pending => return Ok(None),
+            Waited::TimedOut | Waited::Pending => {
+                turn.wait().await;
+                return Ok(None);
+            }
         };
-        steps.retain(|(step, _)| *step == name);
         let unknown = || {
             Error::new(
                 ErrorKind::Unreadable,
@@ -242,6 +244,7 @@ impl<'a> Race<'a> {
         };
         let (name, mut winner) = run.or_abort(steps.pop().ok_or_else(unknown)).await;
         (&mut winner).await;
+        turn.wait().await;
         let value = std::pin::Pin::new(&mut winner)
             .take_output()
             .expect("it has ended")?;
@@ -265,10 +268,11 @@ impl Run {
         awaited: Awaited,
         timeout: Duration,
     ) -> Result<Option<S>, Error> {
-        let Waited::Received(_, value) = self
+        let (waited, turn) = self
             .wait(name, awaited, timeout, Box::pin(async {}), &Notify::new())
-            .await?
-        else {
+            .await?;
+        turn.wait().await;
+        let Waited::Received(_, value) = waited else {
             return Ok(None);
         };
         // No value is held across an await, so that it need not be `Send`.
@@ -295,8 +299,9 @@ impl Run {
         timeout: Duration,
         beside: BoxFuture<'_, ()>,
         is_due: &Notify,
-    ) -> Result<Waited<State>, Error> {
+    ) -> Result<(Waited<State>, Turn<'_>), Error> {
         self.check_unlocked()?;
+        let origin = self.origin(Caller::Job, None);
         let opened = self
             .branches
             .open_wait(name)
@@ -307,15 +312,15 @@ impl Run {
         }
         let _pending = OnDrop(|| self.attempt.abandon_wait());
         let until_ms = crate::later(self.shell.node.now_ms(), timeout);
-        let mut waited = Box::pin(self.poll(name, &awaited, until_ms)).await;
+        let mut waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
         let decided = async {
-            while matches!(waited, Waited::Pending) {
+            while matches!(waited.0, Waited::Pending) {
                 tokio::select! {
                     biased;
                     () = is_due.notified() => {}
                     () = self.pause(None) => {}
                 }
-                waited = Box::pin(self.poll(name, &awaited, until_ms)).await;
+                waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
             }
             waited
         };
@@ -326,18 +331,24 @@ impl Run {
         }
     }
 
-    async fn poll(&self, name: &str, awaited: &Awaited, until_ms: u64) -> Waited<State> {
+    async fn poll(
+        &self,
+        name: &str,
+        awaited: &Awaited,
+        until_ms: u64,
+        origin: Origin<'_>,
+    ) -> (Waited<State>, Turn<'_>) {
         let mut transaction = self.open().await;
         let (attempt, mut steps) = (&*self.attempt, self.steps(&mut transaction));
         let reached = steps.reach_wait(attempt, name, awaited, Effects::NONE);
         let waited = match reached.await {
             Ok(_) => {
                 steps
-                    .poll_wait(attempt, name, awaited.clone(), until_ms)
+                    .poll_wait(attempt, name, awaited.clone(), until_ms, origin)
                     .await
             }
             Err(error) => Err(error),
         };
-        self.commit(transaction, waited).await
+        self.commit_outcome(transaction, waited).await
     }
 }

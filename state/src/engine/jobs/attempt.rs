@@ -1,15 +1,16 @@
-//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, and W17 to W19).
+//! [`AttemptState`]: the state of one attempt of a job, and its transitions (rules W1, W6 to W8, W17 to W19, and W30).
 //!
 //! A step is unused, running, pending, or used. An error makes a running step pending if its policy retries it, and otherwise unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::errors::Errors;
+use super::errors::{Errors, MAX_UNSTORED_PER_STEP, Yielded};
+use super::order::Order;
 use super::places::Places;
 use super::position::{Halt, Tracker};
 use super::record::Failed;
 use super::waits::PendingWait;
-use crate::format::steps::{Begun, StoredError};
+use crate::format::steps::{Begun, StoredError, error_row, error_rows, step_row, wait_row};
 use crate::types::error::Error;
 
 /// Something that has no outcome yet, and asks again once it is due.
@@ -44,9 +45,25 @@ pub struct Due {
     pub steps: Vec<String>,
 }
 
+/// Who gets the outcome of a step, unless that is the job's own code. Such an outcome has no turn.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Receiver {
+    /// The race with this name.
+    Race(String),
+    /// The try of another step, or a program that does not keep turns.
+    Other,
+}
+
 #[derive(Default)]
 pub(crate) struct AttemptState {
     pub(crate) errors: Errors,
+    pub(crate) order: Order,
+    receivers: BTreeMap<String, Receiver>,
+    /// Whether the program says which turns its calls have seen. Otherwise it never acts on an error (rule W6).
+    pub(crate) reports_seen: bool,
+    seen_by_call: Option<u32>,
+    /// The latest race that a step has decided, and that step.
+    winner: Option<(String, String)>,
     pub(crate) places: Places,
     pub(crate) tracker: Tracker,
     /// The steps and waits that have yielded their result.
@@ -75,10 +92,12 @@ pub(crate) struct AttemptState {
     halt: Option<Halt>,
 }
 
-impl From<Tracker> for AttemptState {
-    fn from(tracker: Tracker) -> Self {
+impl AttemptState {
+    /// `has_rows` says whether earlier attempts have stored anything.
+    pub(crate) fn new(tracker: Tracker, has_rows: bool) -> Self {
         Self {
             tracker,
+            order: Order::new(has_rows),
             ..Self::default()
         }
     }
@@ -119,9 +138,56 @@ impl AttemptState {
 /// Steps.
 impl AttemptState {
     /// The program calls a step. Returns whether it only asks again, which does not mean that the job has gone on.
-    pub(crate) fn call_step(&mut self, step: &str) -> bool {
+    pub(crate) fn call_step(&mut self, step: &str, receiver: Option<Receiver>) -> bool {
+        match receiver.or(self.races(step).then_some(Receiver::Other)) {
+            Some(receiver) => self.receivers.insert(step.to_owned(), receiver),
+            None => self.receivers.remove(step),
+        };
         self.losers.remove(step);
         self.backoffs.remove(step).is_some()
+    }
+
+    /// A step yields the result of an earlier attempt. Returns its turn.
+    pub(crate) fn replay_result(&mut self, step: &str) -> Option<u32> {
+        self.use_name(step);
+        let has_turn = self.receivers.remove(step).is_none();
+        self.order.take_turn(&step_row(step)).filter(|_| has_turn)
+    }
+
+    /// A step yields the error of an earlier attempt. Returns its turn.
+    pub(crate) fn replay_error(&mut self, step: &str, error: &StoredError) -> Option<u32> {
+        let number = self.errors.count(step);
+        self.errors.replay(step, error);
+        let turn = self.order.take_turn(&error_row(step, number));
+        if !error.is_acted_on {
+            self.watch_error(step, number, turn);
+        }
+        turn.filter(|_| !self.receivers.contains_key(step))
+    }
+
+    /// The job's own code calls an entity, and so acts on its errors.
+    pub(crate) fn note_own_call(&mut self) {
+        if self.reports_seen && !self.errors.is_empty() {
+            self.seen_by_call = Some(self.order.next_turn());
+        }
+    }
+
+    /// How many turns had been given at the last such call that has followed an error.
+    pub(crate) fn seen_by_call(&self) -> Option<u32> {
+        self.seen_by_call
+    }
+
+    /// Any later call may depend on an error without a turn.
+    fn watch_error(&mut self, step: &str, number: u32, turn: Option<u32>) {
+        if self.receivers.get(step) != Some(&Receiver::Other) {
+            let mut others = self.running.keys().chain(self.backoffs.keys());
+            let error = Yielded {
+                number,
+                seen: turn.map_or(0, |turn| turn.saturating_add(1)),
+                is_parallel: others.any(|other| !self.receivers.contains_key(other)),
+            };
+            self.errors.watch(step, error);
+        }
     }
 
     /// The step waits until the time in its row.
@@ -187,7 +253,9 @@ impl AttemptState {
         let is_alone = self.running.keys().all(|own| own == step)
             && self.backoffs.is_empty()
             && self.wait.is_none();
-        let permits = is_alone && self.errors.is_empty() && !self.has_unstored();
+        // The program could begin a loser again, whose outcome would then be refused.
+        let permits =
+            is_alone && self.receivers.is_empty() && self.errors.is_empty() && !self.has_unstored();
         self.has_permit |= permits;
         permits
     }
@@ -201,17 +269,26 @@ impl AttemptState {
         }
     }
 
-    /// The result of a step is about to be committed.
-    pub(crate) fn finish_step(&mut self, step: &str) {
+    /// The result of a step is about to be committed. Returns its turn.
+    pub(crate) fn finish_step(&mut self, step: &str) -> Option<u32> {
         self.note_permitted(step);
-        self.errors.forget(step);
+        if self.errors.count(step) > 0 {
+            self.errors.forget(step);
+            self.order.forget(&error_rows(step));
+        }
         self.use_name(step);
+        self.decide_race(step);
+        match self.receivers.remove(step) {
+            Some(_) => None,
+            None => self.order.add(step_row(step)),
+        }
     }
 
     /// That commit has failed, so the attempt may try the step again.
     #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub(crate) fn reopen_step(&mut self, step: &str) {
         self.used.remove(step);
+        self.winner.take_if(|(_, winner)| winner == step);
         self.places.release_unknown(step);
         self.last_step = Some(step.to_owned());
     }
@@ -222,22 +299,57 @@ impl AttemptState {
         self.running.remove(step);
     }
 
-    /// A step yields an error to the job, which is stored if the job continues.
-    pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) {
+    /// A step yields an error to the job, which is stored if the job continues. Returns its turn.
+    ///
+    /// A step that the job has cut off counts as failed. Nothing gets that error, and operators need not see it.
+    pub(crate) fn fail_step(&mut self, step: &str, error: StoredError) -> Option<u32> {
         self.note_permitted(step);
         self.places.release(step);
         if self.lose_race_to_error(step) {
-            return;
+            return None;
         }
-        self.last_step = Some(step.to_owned());
+        self.decide_race(step);
+        let (number, is_cut_off) = (self.errors.count(step), error.is_cut_off);
+        if !is_cut_off {
+            self.last_step = Some(step.to_owned());
+        }
         self.errors.add(step, error, self.running.remove(step));
+        if let Some(oldest) = number.checked_sub(MAX_UNSTORED_PER_STEP) {
+            self.order.forget(&error_row(step, oldest));
+        }
+        // The race that this error fails takes that turn, or a later one.
+        let earliest = (!is_cut_off).then(|| self.order.next_turn());
+        self.watch_error(step, number, earliest);
+        match is_cut_off || self.receivers.contains_key(step) {
+            true => None,
+            false => self.order.add(error_row(step, number)),
+        }
     }
 
-    /// The job has dropped a step before its outcome. That counts as an error, but is not what operators need to see.
-    pub(crate) fn cut_off(&mut self, step: &str, error: StoredError) {
-        let failed = self.last_step.clone();
-        self.fail_step(step, error);
-        self.last_step = failed;
+    /// Whether the pending race has this step.
+    fn races(&self, step: &str) -> bool {
+        self.wait()
+            .is_some_and(|wait| wait.steps().any(|own| own == step))
+    }
+
+    /// The first outcome of one of its steps decides the pending race.
+    fn decide_race(&mut self, step: &str) {
+        if self.winner.is_none() && self.races(step) {
+            self.winner = self.wait().map(|wait| (wait.name.clone(), step.to_owned()));
+        }
+    }
+
+    /// Whether this race is over, or another step has decided it.
+    pub(crate) fn has_lost(&self, race: &str, step: &str) -> bool {
+        match &self.winner {
+            Some((own, winner)) if own == race => winner != step,
+            _ => self.wait().is_none_or(|wait| wait.name != race),
+        }
+    }
+
+    /// Whether the step was begun for a race that it has lost.
+    pub(crate) fn is_loser(&self, step: &str) -> bool {
+        matches!(self.receivers.get(step), Some(Receiver::Race(race)) if self.has_lost(race, step))
     }
 
     /// Notes the first error in the pending race. Returns whether this step has lost to an earlier one.
@@ -307,9 +419,40 @@ impl AttemptState {
             self.wait().is_none_or(|own| own.name == wait.name),
             "W8: an attempt has one wait at a time"
         );
+        if self.wait.is_none() {
+            self.winner = None;
+        }
         self.raced.extend(wait.steps().map(str::to_owned));
         let due_ms = wait.deadline.until_ms;
         self.wait = Some(Pending::new(wait, due_ms));
+    }
+
+    /// A wait yields its outcome, which may be that of the step `winner`. Returns its turn, if it `has_turn`.
+    pub(crate) fn finish_wait(
+        &mut self,
+        wait: &str,
+        winner: Option<&str>,
+        has_turn: bool,
+    ) -> Option<u32> {
+        let is_new_error = winner.is_some() && winner == self.first_failure();
+        self.winner = winner.map(|step| (wait.to_owned(), step.to_owned()));
+        self.end_wait(winner);
+        // A race that a step has failed may run again, so the step's error names that outcome.
+        match winner.filter(|_| !self.is_used(wait)) {
+            _ if !has_turn => None,
+            Some(step) if is_new_error => {
+                let number = self.errors.count(step).saturating_sub(1);
+                self.order.add(error_row(step, number))
+            }
+            Some(step) => {
+                let number = self.errors.count(step);
+                self.order.take_turn(&error_row(step, number))
+            }
+            None => {
+                let item = wait_row(wait);
+                self.order.take_turn(&item).or_else(|| self.order.add(item))
+            }
+        }
     }
 
     /// The wait has an outcome, or the attempt ends for it. The steps of a race no longer count, except for its `winner`.
@@ -443,11 +586,7 @@ mod tests {
     use crate::format::steps::{Deadline, Source};
 
     fn error() -> StoredError {
-        StoredError {
-            message: String::new(),
-            data: String::new(),
-            is_final: false,
-        }
+        StoredError::default()
     }
 
     /// A race of the running steps `a` and `b`, until the time 50.

@@ -1,11 +1,30 @@
-//! [`Errors`]: which errors and tries of an attempt's steps are stored (rules W6 and W7).
+//! [`Errors`]: which errors and tries of an attempt's steps are stored, and which errors the job has acted on (rules W6 and W7).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format::steps::StoredError;
+use crate::mutants::{Mutant, mutated};
 
 /// Of the errors that a step yields in a row, only so many are kept. Later attempts get the oldest of these in place of earlier ones.
-const MAX_UNSTORED_PER_STEP: u32 = 16;
+pub(super) const MAX_UNSTORED_PER_STEP: u32 = 16;
+
+/// The latest error of a step, until its row says that the job has acted on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Yielded {
+    pub(crate) number: u32,
+    /// A call may depend on the error if it has seen so many turns.
+    pub(super) seen: u32,
+    /// Whether the job has had another branch since the error.
+    pub(crate) is_parallel: bool,
+}
+
+/// An error that has ended the attempt.
+pub(crate) struct Unhandled {
+    pub(crate) step: String,
+    pub(crate) number: u32,
+    /// Otherwise its step was cut off by an error that was raised.
+    pub(crate) is_raised: bool,
+}
 
 #[derive(Default)]
 pub(crate) struct Errors {
@@ -15,6 +34,10 @@ pub(crate) struct Errors {
     unstored: BTreeMap<(String, u32), StoredError>,
     /// The number of each step's last failed try, until its row has that.
     uncounted: BTreeMap<String, u32>,
+    /// For the latest error of each step: how many errors have preceded it, and whether the step was cut off.
+    latest: BTreeMap<String, (u64, bool)>,
+    total: u64,
+    yielded: BTreeMap<String, Yielded>,
     /// The steps whose latest errors have ended the attempt.
     unhandled: BTreeSet<String>,
     /// The step that has last yielded a stored error.
@@ -32,14 +55,18 @@ impl Errors {
         self.counts.get(step).copied().unwrap_or(0)
     }
 
-    fn next_number(&mut self, step: &str) -> u32 {
+    fn next_number(&mut self, step: &str, error: &StoredError) -> u32 {
+        self.latest
+            .insert(step.to_owned(), (self.total, error.is_cut_off));
+        self.total += 1;
+        self.yielded.remove(step);
         let count = self.counts.entry(step.to_owned()).or_default();
         std::mem::replace(count, count.saturating_add(1))
     }
 
     /// A step yields a new error, in the try with this number if one was running.
     pub(super) fn add(&mut self, step: &str, error: StoredError, try_number: Option<u32>) {
-        let number = self.next_number(step);
+        let number = self.next_number(step, &error);
         self.unstored.insert((step.to_owned(), number), error);
         let oldest = number.wrapping_sub(MAX_UNSTORED_PER_STEP);
         self.unstored.remove(&(step.to_owned(), oldest));
@@ -48,9 +75,35 @@ impl Errors {
     }
 
     /// A step yields an error of an earlier attempt.
-    pub(crate) fn replay(&mut self, step: &str) {
-        self.next_number(step);
+    pub(super) fn replay(&mut self, step: &str, error: &StoredError) {
+        self.next_number(step, error);
         self.replayed = Some(step.to_owned());
+    }
+
+    /// The job's own code gets the latest error of this step, and may act on it.
+    pub(super) fn watch(&mut self, step: &str, error: Yielded) {
+        self.yielded.insert(step.to_owned(), error);
+    }
+
+    /// Code that has seen so many turns acts, other than by calling the `retried` step again. Returns the errors that it may know, oldest first.
+    pub(crate) fn act(&mut self, seen: u32, retried: Option<&str>) -> Vec<(String, Yielded)> {
+        let mut known = Vec::new();
+        for (step, error) in &mut self.yielded {
+            if seen < error.seen && !mutated(Mutant::SiblingHandlesError) {
+                error.is_parallel = true;
+            } else if retried != Some(step) {
+                known.push((step.clone(), *error));
+            }
+        }
+        known.sort_by_key(|(_, error)| error.seen);
+        known
+    }
+
+    /// The row of this error was found to say that the job has acted on it.
+    pub(crate) fn note_acted_on(&mut self, step: &str, number: u32) {
+        if self.yielded.get(step).is_some_and(|it| it.number == number) {
+            self.yielded.remove(step);
+        }
     }
 
     pub(crate) fn replayed(&self) -> Option<&str> {
@@ -61,6 +114,7 @@ impl Errors {
     pub(super) fn forget(&mut self, step: &str) {
         self.unstored.retain(|(own, _), _| own != step);
         self.uncounted.remove(step);
+        self.yielded.remove(step);
     }
 
     pub(crate) fn unstored(&self) -> &BTreeMap<(String, u32), StoredError> {
@@ -83,16 +137,29 @@ impl Errors {
         }
     }
 
-    /// The latest error of this step ends the attempt, so the next one runs the step again.
+    /// The latest error of this step ends the attempt.
     pub(crate) fn note_unhandled(&mut self, step: &str) {
         if self.counts.contains_key(step) {
             self.unhandled.insert(step.to_owned());
         }
     }
 
-    /// Each step whose latest error has ended the attempt, with the number of that error.
-    pub(crate) fn unhandled(&self) -> Vec<(String, u32)> {
-        let latest = |step: &String| (step.clone(), self.count(step).saturating_sub(1));
-        self.unhandled.iter().map(latest).collect()
+    /// The errors that have ended the attempt. Each is followed by those of the steps that it has cut off, which run again with it.
+    pub(crate) fn unhandled(&self) -> Vec<Unhandled> {
+        let mut latest = Vec::from_iter(&self.latest);
+        latest.sort_by_key(|(_, (place, _))| *place);
+        let (mut unhandled, mut is_unhandled) = (Vec::new(), false);
+        for (step, (_, is_cut_off)) in latest {
+            let is_raised = self.unhandled.contains(step);
+            is_unhandled = is_raised || (is_unhandled && *is_cut_off);
+            if is_unhandled {
+                unhandled.push(Unhandled {
+                    step: step.clone(),
+                    number: self.count(step).saturating_sub(1),
+                    is_raised,
+                });
+            }
+        }
+        unhandled
     }
 }

@@ -8,6 +8,7 @@
 //! | [`places`] | which of its steps queue or run under limits |
 //! | [`position`] | whether the attempt replays, and so whether its changes outside steps are new |
 //! | [`errors`] | which errors and tries of steps are stored |
+//! | [`order`] | in which order the job gets its outcomes |
 //! | [`tries`] | whether and when a step is tried again |
 //! | [`waits`] | the outcome of a wait or a race |
 //! | [`admission`] | which queued steps a limit admits |
@@ -16,6 +17,7 @@ pub(crate) mod admission;
 pub(crate) mod attempt;
 pub(crate) mod errors;
 pub(crate) mod lifecycle;
+pub(crate) mod order;
 pub(crate) mod places;
 pub(crate) mod position;
 pub(crate) mod record;

@@ -45,7 +45,7 @@ use crate::shell::transaction::access::{self, Reader};
 pub use crate::shell::transaction::attempt::Attempt;
 pub use crate::shell::transaction::changes::JobChange;
 pub use crate::shell::transaction::steps::replay::Outcomes;
-pub use crate::shell::transaction::steps::results::{Caller, Step};
+pub use crate::shell::transaction::steps::results::{Caller, InTurn, Origin, Step};
 pub use crate::shell::transaction::steps::signals::Signal;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};

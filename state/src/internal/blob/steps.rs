@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{
-    Attempt, Awaited, Blob, Caller, Effects, JobChange, Outcomes, Plan, Signal, Step, StoredError,
-    Verdict, Waited,
+    Attempt, Awaited, Blob, Caller, Effects, InTurn, JobChange, Origin, Outcomes, Plan, Signal,
+    Step, StoredError, Verdict, Waited,
 };
 use crate::api::client::EntityClient;
 use crate::format::index::SHARD;
@@ -120,26 +120,27 @@ impl Blob {
         &mut self,
         job: &Attempt,
         name: &str,
-        caller: Caller,
+        origin: Origin<'_>,
         limit: Option<&Limit>,
-    ) -> Result<Step<Bytes>, Error> {
-        Ok(
-            match self.steps().begin_step(job, name, caller, limit).await? {
-                Step::Done(result) => Step::Done(result.data),
-                Step::New(id, number) => Step::New(id, number),
-                Step::Failed(error) => Step::Failed(error),
-                Step::Pending => Step::Pending,
-            },
-        )
+    ) -> Result<InTurn<Step<Bytes>>, Error> {
+        let (step, turn) = self.steps().begin_step(job, name, origin, limit).await?;
+        let step = match step {
+            Step::Done(result) => Step::Done(result.data),
+            Step::New(id, number) => Step::New(id, number),
+            Step::Failed(error) => Step::Failed(error),
+            Step::Pending => Step::Pending,
+            Step::Lost => Step::Lost,
+        };
+        Ok((step, turn))
     }
 
-    /// Stores the result of a step. After the commit, call [`Attempt::note_progress`] or [`Attempt::reopen_step`].
+    /// Stores the result of a step, and returns its turn. After the commit, call [`Attempt::note_progress`] or [`Attempt::reopen_step`].
     pub async fn finish_step(
         &mut self,
         job: &Attempt,
         name: &str,
         result: Bytes,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<u32>, Error> {
         self.steps().finish_step(job, name, stored(result)).await
     }
 
@@ -156,17 +157,22 @@ impl Blob {
         name: &str,
         error: Option<StoredError>,
         plan: Option<Plan>,
-    ) -> Result<bool, Error> {
+    ) -> Result<InTurn<bool>, Error> {
         self.steps().fail_step(job, name, error, plan).await
     }
 
     /// Stores what the attempt has noted, such as the errors that the job has handled. Call it once before a commit that is no step or wait.
-    pub async fn store_notes(&mut self, job: &Attempt) -> Result<(), Error> {
+    ///
+    /// `is_own` says whether it is a commit of the job's own code.
+    pub async fn store_notes(&mut self, job: &Attempt, is_own: bool) -> Result<(), Error> {
+        let acts = is_own && self.is_changed() && job.read(|state| state.reports_seen);
         // A handler of a failure that only releases the lock has not dealt with its job (rule W14).
         if job.failure.is_none() || self.is_changed() {
             self.steps().note_going_on(job).await?;
         }
-        self.steps().store_notes(job, None).await
+        self.steps().store_notes(job, None).await?;
+        let seen = acts.then_some(u32::MAX);
+        self.steps().note_acting(job, seen, None).await
     }
 
     /// Starts, ensures or cancels a job.
@@ -201,19 +207,18 @@ impl Blob {
         name: &str,
         awaited: Awaited,
         until: Duration,
-    ) -> Result<Waited<Bytes>, Error> {
-        Ok(
-            match self
-                .steps()
-                .poll_wait(job, name, awaited, crate::later(0, until))
-                .await?
-            {
-                Waited::Received(source, value) => Waited::Received(source, value.data),
-                Waited::Step(name) => Waited::Step(name),
-                Waited::TimedOut => Waited::TimedOut,
-                Waited::Pending => Waited::Pending,
-            },
-        )
+        origin: Origin<'_>,
+    ) -> Result<InTurn<Waited<Bytes>>, Error> {
+        let (mut steps, until_ms) = (self.steps(), crate::later(0, until));
+        let polled = steps.poll_wait(job, name, awaited, until_ms, origin);
+        let (waited, turn) = polled.await?;
+        let waited = match waited {
+            Waited::Received(source, value) => Waited::Received(source, value.data),
+            Waited::Step(name) => Waited::Step(name),
+            Waited::TimedOut => Waited::TimedOut,
+            Waited::Pending => Waited::Pending,
+        };
+        Ok((waited, turn))
     }
 
     /// Makes this transaction end the attempt, for its pending wait.

@@ -14,6 +14,7 @@ use super::Scheduler;
 use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
+use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::position::{Halt, Tracker};
 use crate::engine::jobs::record::{Failed, JobRecord};
 use crate::engine::schedule::Class;
@@ -266,7 +267,7 @@ impl Run<'_> {
             id: self.id,
             had_tickets: content.head().tickets_of(name).next().is_some(),
             cause: cause.into(),
-            state: watch::Sender::new(tracker.into()),
+            state: watch::Sender::new(AttemptState::new(tracker, has_rows)),
             stored: stored.into(),
             progressed: Default::default(),
         };

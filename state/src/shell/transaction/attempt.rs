@@ -13,6 +13,7 @@ use crate::engine::jobs::attempt::Due;
 use crate::engine::jobs::position::{Found, Halt, Tracker};
 use crate::engine::jobs::record::Failed;
 use crate::format::position::Effects;
+use crate::format::steps::{order_item, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
@@ -228,8 +229,21 @@ impl Attempt {
 
     /// Call once the result of a step is durable.
     pub fn note_progress(&self, step: &str) {
-        self.end_try(step);
+        self.update(|state| {
+            state.end_try(step);
+            state.order.note_durable(&step_row(step));
+        });
         self.progressed.notify_one();
+    }
+
+    /// The turn of an outcome in a page (rule W30).
+    pub fn turn_of(&self, row: &str) -> Option<u32> {
+        self.read(|state| state.order.turn_of(&order_item(row)))
+    }
+
+    /// Whether the outcome of this step must be refused, because it has lost its race (rule W8).
+    pub fn is_loser(&self, step: &str) -> bool {
+        self.read(|state| state.is_loser(step)) && !mutated(Mutant::LoserCommits)
     }
 
     /// The program has abandoned a try.
@@ -247,7 +261,7 @@ impl Attempt {
         self.update(|state| state.reopen_step(step));
     }
 
-    /// The latest error of this step ends the attempt, so the next one runs the step again (rule W6).
+    /// The latest error of this step ends the attempt. The next one runs the step again, unless the job has acted on the error (rule W6).
     pub fn note_unhandled(&self, step: &str) {
         self.update(|state| state.errors.note_unhandled(step));
     }

@@ -14,6 +14,7 @@ mod lagging;
 mod limits;
 mod messages;
 mod operators;
+mod order;
 mod positions;
 mod processes;
 mod rejections;

@@ -88,22 +88,6 @@ fn w6_caught_errors_come_back_with_their_types_and_their_steps_do_not_run() {
 }
 
 #[test]
-fn w6_an_error_that_ends_the_attempt_is_retried_although_it_was_stored() {
-    simulate(async {
-        let world = World::with(rooms).await;
-        program(async |job| {
-            _ = job.step("card", |_| fail("card", "declined")).await;
-            let backup = job.step("backup", |_| fail("backup", "declined")).await;
-            succeed(&job, "log").await?;
-            backup
-        });
-        world.order_with(RetryPolicy::default().attempts(2)).await;
-        assert_eq!(world.failure().await, "declined");
-        assert_eq!(effects(0).await, ["card", "backup", "log", "backup"]);
-    });
-}
-
-#[test]
 fn w6_a_result_that_cannot_be_stored_fails_the_job_and_is_not_caught() {
     simulate(async {
         let world = World::with(rooms).await;

@@ -13,7 +13,13 @@ struct Try<'a> {
 impl<'a> Try<'a> {
     #[track_caller]
     fn begin(job: &'a Handler, step: &str, number: &str) -> Self {
-        let begun = job.state("POST", &format!("/steps/{step}?errors=true&tries=true"));
+        Self::begin_with(job, step, "", number)
+    }
+
+    #[track_caller]
+    fn begin_with(job: &'a Handler, step: &str, parameters: &str, number: &str) -> Self {
+        let path = format!("/steps/{step}?errors=true&tries=true{parameters}");
+        let begun = job.state("POST", &path);
         begun.is(201, "");
         let text = begun.text();
         let (id, own) = text.split_once(' ').unwrap();
@@ -70,4 +76,26 @@ fn w13_a_try_cannot_commit_changes_after_an_outdated_read() {
     second.send("PUT", "/steps/second", "").is(203, "");
     reader.send("PUT", "/steps/reader", "").is(204, "");
     proxy.value("k").is(200, "first");
+}
+
+#[test]
+fn w8_the_losers_of_a_race_are_refused_and_only_the_race_has_a_turn() {
+    let scratch = Scratch::new("state-tries-race");
+    let (proxy, job) = running_job(&scratch);
+    let sources = br#"[{"step": "a"}, {"step": "b"}, {"step": "c"}]"#;
+    let race = || send_to("POST", &job.url("/races/r?poll=true"), "", sources).read();
+    race().is(205, "");
+    let [a, b] = ["a", "b"].map(|step| Try::begin_with(&job, step, "&race=r", "1"));
+    a.send("PUT", "", "a").is(204, "");
+    let won = b.send("PUT", "/steps/b", "");
+    assert_eq!((won.status(), won.header("funk-turn")), (204, None));
+    a.send("PUT", "/steps/a", "").is(206, "");
+    job.state("POST", "/steps/c?errors=true&race=r").is(206, "");
+    proxy.value("k").is(200, "0");
+
+    let decided = race();
+    assert!(decided.text().contains(r#""name":"b""#));
+    assert_eq!(decided.header("funk-turn"), Some("0"));
+    let again = Try::begin(&job, "a", "1").send("PUT", "/steps/a", "");
+    assert_eq!(again.header("funk-turn"), Some("1"));
 }

@@ -1,7 +1,9 @@
 //! Stores the errors and tries of steps, and whatever else an attempt has only noted (rules W6, W7 and W16).
 
 use super::error_rows::ROWS_PER_COMMIT;
+use super::results::InTurn;
 use super::{Steps, json, parse};
+use crate::engine::jobs::errors::Unhandled;
 use crate::engine::jobs::tries::Plan;
 use crate::format::record::State;
 use crate::format::steps::{
@@ -14,6 +16,22 @@ use crate::types::error::{Error, ErrorKind};
 use crate::types::items::Items;
 use crate::types::limits::{MAX_RACE_SOURCES, MAX_STEP_ERROR_BYTES, MAX_STEPS};
 use crate::types::retry::shortened;
+
+/// One commit marks errors of about this size as acted on. The others follow with the job's next acts.
+const ACTED_ON_BYTES: usize = 128 << 10;
+
+/// Why a job fails for good that has acted on an error, and then raises it.
+fn raised_after_acting(step: &str, error: &StoredError) -> String {
+    let until = match error.is_parallel {
+        true => " until the job is resumed",
+        false => "",
+    };
+    format!(
+        "the job has raised the error of the step {step:?} after acting on it, so the step does not run again{until}; \
+         to retry a step, give it a policy or call it again: {}",
+        error.message
+    )
+}
 
 impl Reader<'_> {
     /// The number of a job's rows, without the marks and errors that its retries write and delete (rule W22).
@@ -71,11 +89,47 @@ impl Steps<'_> {
                 Some(_) => attempt.update(|state| state.errors.note_stored(step, number)),
                 None => {
                     self.note_failed_update(attempt, &step).await?;
-                    self.put_own(attempt, &row, json(&error))?
+                    self.put_own(attempt, &row, json(&error))?;
+                    self.store_order(attempt)?;
                 }
             }
         }
         self.store_counts(attempt).await
+    }
+
+    /// Code that has `seen` so many turns begins a step or a wait, or commits changes. Each error that it may know becomes final.
+    ///
+    /// Call it after [`store_notes`](Self::store_notes), and at most once in a transaction. The handler of a failure cannot fail for good, so its errors stay open.
+    pub(crate) async fn note_acting(
+        &mut self,
+        attempt: &Attempt,
+        seen: Option<u32>,
+        retried: Option<&str>,
+    ) -> Result<(), Error> {
+        let job = &attempt.name;
+        let is_running = attempt.failure.is_none() && self.id_of(job) == Some(attempt.id);
+        let Some(seen) = seen.filter(|_| is_running) else {
+            return Ok(());
+        };
+        let known = attempt.update(|state| state.errors.act(seen, retried));
+        let mut room = ACTED_ON_BYTES;
+        for (step, yielded) in known {
+            let row = error_row(&step, yielded.number);
+            match self.view().job_json::<StoredError>(job, &row).await? {
+                Some(error) if error.is_acted_on => {
+                    attempt.update(|state| state.errors.note_acted_on(&step, yielded.number));
+                }
+                Some(_) if room == 0 => break,
+                Some(mut error) => {
+                    (error.is_acted_on, error.is_parallel) = (true, yielded.is_parallel);
+                    let value = json(&error);
+                    room = room.saturating_sub(row.len() + value.data.len());
+                    self.put(job, &row, value)?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// Stores the numbers of failed tries, and the version that their marks were written under.
@@ -125,7 +179,7 @@ impl Steps<'_> {
         step: &str,
         mut error: Option<StoredError>,
         plan: Option<Plan>,
-    ) -> Result<bool, Error> {
+    ) -> Result<InTurn<bool>, Error> {
         match plan {
             Some(_) => self.check_usable(attempt, step)?,
             // A step may be cut off just after its result was stored.
@@ -145,7 +199,7 @@ impl Steps<'_> {
             self.remove_ticket(attempt, step);
             attempt.end_try(step);
             if is_retried {
-                return Ok(true);
+                return Ok((true, None));
             }
         }
         let mut error =
@@ -160,8 +214,11 @@ impl Steps<'_> {
             }
         }
         Error::check_size("the number of a job's errors", unstored, MAX_STEPS)?;
-        attempt.update(|state| state.fail_step(step, error));
-        Ok(false)
+        let turn = attempt.update(|state| state.fail_step(step, error));
+        if plan.is_some() {
+            self.store_order(attempt)?;
+        }
+        Ok((false, turn))
     }
 
     /// Counts a failure in the step's row. Returns whether it is tried again.
@@ -185,22 +242,49 @@ impl Steps<'_> {
         self.put(job, &row, json(&begun)).map(|()| is_retried)
     }
 
-    /// The attempt has failed. Deletes the errors that have ended it. If the policy of such a step allows no retry, the job fails for good instead.
+    /// The attempt has failed. Deletes the errors that have ended it, so that their steps run again.
+    ///
+    /// The job fails for good instead if it has acted on such an error, or the step's policy allows no retry.
     pub(crate) async fn forget_unhandled(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let job = &attempt.name;
-        for (step, number) in attempt.read(|state| state.errors.unhandled()) {
+        // A call outside a step commits nothing here, so that act has yet to be stored.
+        if let Some(seen) = attempt.read(|state| state.seen_by_call()) {
+            self.store_notes(attempt, None).await?;
+            self.note_acting(attempt, Some(seen), None).await?;
+        }
+        for unhandled in attempt.read(|state| state.errors.unhandled()) {
+            let Unhandled { step, number, .. } = unhandled;
             let error = self.error_from(job, &step, number).await;
             let error = error.or_else(|error| match error.kind() {
                 ErrorKind::Unreadable => Ok(None),
                 _ => Err(error),
             })?;
-            if let Some(error) = error.filter(|error| error.is_final && attempt.failure.is_none()) {
-                let message = error.message;
-                let reason = format!("the last attempt of the step {step:?} has failed: {message}");
-                attempt.update(|state| state.exhaust(Some(&step), reason));
-                self.put(job, &[FINAL, &step].concat(), json(&number))?;
-            } else if !mutated(Mutant::UnhandledErrorKept) {
-                self.remove_errors(job, &step, number).await?;
+            let (reason, is_open) = match error
+                .filter(|_| unhandled.is_raised && attempt.failure.is_none())
+            {
+                Some(error) if error.is_acted_on && !mutated(Mutant::HandledErrorRunsAgain) => (
+                    raised_after_acting(&step, &error),
+                    error.is_parallel || mutated(Mutant::ResumptionRepeatsHandledStep),
+                ),
+                Some(StoredError {
+                    message,
+                    is_final: true,
+                    ..
+                }) => (
+                    format!("the last attempt of the step {step:?} has failed: {message}"),
+                    true,
+                ),
+                _ if mutated(Mutant::UnhandledErrorKept) => continue,
+                _ => {
+                    self.remove_errors(job, &step, number).await?;
+                    continue;
+                }
+            };
+            attempt.update(|state| state.exhaust(Some(&step), reason));
+            let row = [FINAL, &step].concat();
+            match is_open {
+                true => self.put(job, &row, json(&number))?,
+                false => self.remove(job, &row),
             }
         }
         self.keep_cause(attempt).await?;

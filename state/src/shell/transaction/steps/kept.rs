@@ -8,7 +8,7 @@ use crate::format::record::State;
 use crate::format::steps::{
     EXHAUSTED, EXPIRED_REASON, FAILURE, FINAL, HANDLED, HANDLER, HANDLER_SIGNAL, KEEP, KEPT, LEFT,
     REPLACED_REASON, RESUMED, SEED, SHARED_MAP, begun_row, event_row, kept_job_of, kept_map_of,
-    map_of, signal_row, step_row, wait_row,
+    map_of, order_rows, signal_row, step_row, wait_row,
 };
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
@@ -119,6 +119,7 @@ impl Steps<'_> {
         for (name, _) in self.take_rows(job, HANDLER_SIGNAL).await? {
             self.remove(job, &signal_row(&name));
         }
+        self.take_rows(job, order_rows(true)).await?;
         for row in [FAILURE, EXHAUSTED, KEPT, HANDLED, HANDLER_POSITION] {
             self.remove(job, row);
         }

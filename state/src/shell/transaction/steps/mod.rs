@@ -9,6 +9,7 @@
 //! | [`kept`] | keeps failed jobs, and resumes them |
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`errors`] | the errors of steps, and their retries |
+//! | [`order`] | the order in which a job gets its outcomes |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
 //! | [`position`] | how far a job's code has come |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
@@ -24,6 +25,7 @@ mod errors;
 mod kept;
 mod lifecycle;
 mod mailboxes;
+mod order;
 mod orders;
 mod outcomes;
 pub(crate) mod permits;
@@ -180,9 +182,15 @@ impl Steps<'_> {
         map.map_or(0, |map| map.len() as usize)
     }
 
+    /// The rows that count against the job's limit.
+    fn count_limited_rows(&self, attempt: &Attempt) -> usize {
+        let order = attempt.read(|state| state.order.row_count());
+        self.count_rows(&attempt.name).saturating_sub(order)
+    }
+
     /// The handler of a failure gets as much again, because the job may have failed at this limit.
-    fn check_room(&self, job: &str, has_failed: bool) -> Result<(), Error> {
-        let rows = self.count_rows(job);
+    fn check_room(&self, attempt: &Attempt) -> Result<(), Error> {
+        let (rows, has_failed) = (self.count_limited_rows(attempt), attempt.failure.is_some());
         let what = "the number of steps, waits and signals of one job";
         let limit = if has_failed { 2 * MAX_STEPS } else { MAX_STEPS };
         Error::check_size(what, rows + 1, limit).map_err(|error| {

@@ -63,7 +63,11 @@ pub(crate) fn cause_of_job(
 impl Attempt {
     /// The cause of a call that names no step. There is none while a try runs, because the call may come from its action.
     pub(crate) fn cause_of_own_call(&self) -> Option<Arc<Cause>> {
-        (!self.read(|state| state.has_begun_tries())).then(|| self.cause.clone())
+        if self.read(|state| state.has_begun_tries()) {
+            return None;
+        }
+        self.update(|state| state.note_own_call());
+        Some(self.cause.clone())
     }
 
     /// The cause of the calls of a step that has begun. Without the step's `name`, their receipts last until the job ends.
@@ -132,7 +136,7 @@ impl Steps<'_> {
             && self.id_of(job) == Some(attempt.id)
             && records.node.departure(self.owned).is_none()
             // For the next result, and for the row `unmarked`.
-            && self.count_rows(job) + 2 <= MAX_STEPS
+            && self.count_limited_rows(attempt) + 2 <= MAX_STEPS
             && attempt.update(|state| state.permit_after(step));
         if !permits {
             return Ok(None);

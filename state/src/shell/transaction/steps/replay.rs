@@ -26,6 +26,9 @@ impl Steps<'_> {
     /// The attempt's next page. A row that cannot be read is left out, so that only its own step fails.
     pub(crate) async fn next_outcomes(&self, attempt: &Attempt) -> Result<Outcomes<State>, Error> {
         self.check_current(attempt)?;
+        if attempt.read(|state| state.order.is_unread()) {
+            self.load_order(attempt).await?;
+        }
         let unread = lock(&attempt.stored).unread.clone();
         let (found, is_full) = match unread {
             Some(from) => {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::permits::IdPrefix;
 use super::{Steps, json, parse};
+use crate::engine::jobs::attempt::Receiver;
 use crate::format::record::State;
 use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
 use crate::mutants::{Mutant, mutated};
@@ -25,9 +26,43 @@ pub enum Caller {
     Plain,
     /// A job's own code.
     Job,
-    /// Rust's `update_once`, or a running try. A planned move holds up neither.
-    Urgent,
+    /// A job's own code, with Rust's `update_once`. A planned move does not hold it up.
+    Update,
+    /// A running try, which a planned move does not hold up either.
+    Try,
 }
+
+/// Where the program calls a step or a wait.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub struct Origin<'a> {
+    /// Who calls.
+    pub caller: Caller,
+    /// The race that has started the step (rule W8).
+    pub race: Option<&'a str>,
+    /// The calling code may know the outcomes of so many turns (rule W6). `None` if the program does not say.
+    pub seen: Option<u32>,
+}
+
+impl Origin<'_> {
+    /// `None` is the job's own code.
+    pub(super) fn receiver(&self) -> Option<Receiver> {
+        match (self.race, self.caller) {
+            (Some(race), _) => Some(Receiver::Race(race.to_owned())),
+            (None, Caller::Plain | Caller::Try) => Some(Receiver::Other),
+            (None, Caller::Job | Caller::Update) => None,
+        }
+    }
+
+    /// What the job's own code has seen, if that is the caller.
+    pub(super) fn own_seen(&self) -> Option<u32> {
+        self.seen.filter(|_| self.receiver().is_none())
+    }
+}
+
+/// An outcome, with its turn if it has one (rule W30).
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub type InTurn<T> = (T, Option<u32>);
 
 /// The beginning of a step.
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
@@ -40,6 +75,8 @@ pub enum Step<T> {
     Failed(StoredError),
     /// It waits for its retry, or for its limit.
     Pending,
+    /// It has lost its race, and must not run.
+    Lost,
 }
 
 impl Steps<'_> {
@@ -48,35 +85,46 @@ impl Steps<'_> {
         &mut self,
         attempt: &Attempt,
         name: &str,
-        caller: Caller,
+        origin: Origin<'_>,
         limit: Option<&Limit>,
-    ) -> Result<Step<State>, Error> {
+    ) -> Result<InTurn<Step<State>>, Error> {
+        let caller = origin.caller;
         self.apply_queued().await?;
+        let has_lost = |race| attempt.read(|state| state.has_lost(race, name));
+        if origin.race.is_some_and(has_lost) && !mutated(Mutant::LoserKeepsPlace) {
+            return Ok((Step::Lost, None));
+        }
         self.check_usable(attempt, name)?;
         self.find_position(attempt).await?;
         self.store_position(attempt)?;
-        if !attempt.update(|state| state.call_step(name)) {
+        let asks_again = attempt.update(|state| {
+            state.reports_seen |= origin.seen.is_some();
+            state.call_step(name, origin.receiver())
+        });
+        if !asks_again {
             self.store_notes(attempt, Some(name)).await?;
         }
         self.store_deadline_once(attempt).await?;
         if caller != Caller::Plain
             && let Some(error) = self.stored_error(attempt, name).await?
         {
-            attempt.update(|state| state.errors.replay(name));
-            return Ok(Step::Failed(error));
+            let turn = attempt.update(|state| state.replay_error(name, &error));
+            return Ok((Step::Failed(error), turn));
         }
         if let Some(result) = self.get_own(attempt, &step_row(name)).await?
             && !mutated(Mutant::StepRunsAgain)
         {
-            attempt.update(|state| state.use_name(name));
-            return Ok(Step::Done(result));
+            let turn = attempt.update(|state| state.replay_result(name));
+            return Ok((Step::Done(result), turn));
         }
+        self.note_acting(attempt, origin.own_seen(), Some(name))
+            .await?;
         let mark = self.get_own(attempt, &begun_row(name)).await?;
         let mark = mark.map(parse::<Begun>).transpose()?;
         if let Some(backoff) = self.backoff(mark.as_ref(), caller) {
             self.keep_ticket(attempt, name);
             attempt.update(|state| state.defer_step(name, backoff));
-            return Ok(Step::Pending);
+            return Ok((Step::Pending, None));
         }
         match limit {
             None => self.remove_ticket(attempt, name),
@@ -84,7 +132,7 @@ impl Steps<'_> {
                 self.check_limit(attempt, name, limit, caller != Caller::Job)?;
                 if !self.take_place(attempt, name, limit) {
                     attempt.update(|state| state.queue_step(name));
-                    return Ok(Step::Pending);
+                    return Ok((Step::Pending, None));
                 }
             }
         }
@@ -92,7 +140,7 @@ impl Steps<'_> {
             self.note_going_on(attempt).await?;
         }
         if mark.is_none() {
-            self.check_room(&attempt.name, attempt.failure.is_some())?;
+            self.check_room(attempt)?;
             if !mutated(Mutant::BegunStepUnmarked) {
                 self.put_own(attempt, &begun_row(name), json(&Begun::default()))?;
             }
@@ -106,7 +154,7 @@ impl Steps<'_> {
         let number = mark.unwrap_or_default().try_number();
         let reported = (caller != Caller::Plain).then_some(number);
         attempt.update(|state| state.begin_try(name, reported));
-        Ok(Step::New(id, number))
+        Ok((Step::New(id, number), None))
     }
 
     /// Why a try cannot begin yet: its step waits for a retry, or the shard is about to move (rule W17).
@@ -142,13 +190,13 @@ impl Steps<'_> {
         Ok(IdPrefix::new(self.writer.key, &seed).step_id(name))
     }
 
-    /// Records the result of a step, unless this transaction has ended the job.
+    /// Records the result of a step, unless this transaction has ended the job. Returns its turn.
     pub(crate) async fn finish_step(
         &mut self,
         attempt: &Attempt,
         name: &str,
         result: State,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<u32>, Error> {
         attempt.check_unused(name)?;
         self.apply_queued().await?;
         let job = &attempt.name;
@@ -165,18 +213,20 @@ impl Steps<'_> {
             // The result takes the place of the mark, so the limit cannot reject an action that has run.
             match self.get_own(attempt, &begun_row(name)).await? {
                 Some(_) => self.remove(job, &begun_row(name)),
-                None => self.check_room(job, attempt.failure.is_some())?,
+                None => self.check_room(attempt)?,
             }
             self.put_own(attempt, &step_row(name), result)?;
             self.remove_ticket(attempt, name);
-            attempt.update(|state| state.finish_step(name));
+            let turn = attempt.update(|state| state.finish_step(name));
+            self.store_order(attempt)?;
             // A permitted step has had no commit of its own before this one.
             if self.id_of(job) == Some(attempt.id) {
                 self.store_position(attempt)?;
             }
             self.count(Count::StepStored);
+            return Ok(turn);
         }
-        Ok(())
+        Ok(None)
     }
 
     /// The id of a step that has begun, with or without a result. In a job without marks, any step may have (rule W18).

@@ -1,5 +1,6 @@
 //! Waits, sleeps and races, and how an attempt ends for them (rules W2 and W8).
 
+use super::results::{InTurn, Origin};
 use super::{Steps, json, text};
 use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
@@ -90,7 +91,8 @@ impl Steps<'_> {
         name: &str,
         awaited: Awaited,
         until_ms: u64,
-    ) -> Result<Waited<State>, Error> {
+        origin: Origin<'_>,
+    ) -> Result<InTurn<Waited<State>>, Error> {
         let mut wait = pending_wait(attempt, name, &awaited, until_ms)?;
         self.apply_queued().await?;
         self.check_usable(attempt, &wait.name)?;
@@ -101,28 +103,36 @@ impl Steps<'_> {
             Some(earlier) => wait = earlier,
             None => self.store_notes(attempt, None).await?,
         }
-        let waited = self.decide(attempt, &mut wait).await?;
-        attempt.update(|state| {
+        let waited = self.decide(attempt, &mut wait, origin).await?;
+        let turn = attempt.update(|state| {
+            state.reports_seen |= origin.seen.is_some();
             if let Some(Source::Step(step)) = &wait.deadline.winner {
                 state.tracker.note_finished(step);
             }
             let winner = match &waited {
-                Waited::Pending => return state.keep_waiting(wait),
+                Waited::Pending => {
+                    state.keep_waiting(wait);
+                    return None;
+                }
                 Waited::Step(step) => Some(step.as_str()),
                 Waited::Received(..) | Waited::TimedOut => None,
             };
-            state.end_wait(winner);
             if let Awaited::Event = awaited {
                 state.skip_events(name, state.event_count(name).saturating_add(1));
             }
+            state.finish_wait(&wait.name, winner, origin.receiver().is_none())
         });
-        self.store_position(attempt).map(|()| waited)
+        if turn.is_some() {
+            self.store_order(attempt)?;
+        }
+        self.store_position(attempt).map(|()| (waited, turn))
     }
 
     async fn decide(
         &mut self,
         attempt: &Attempt,
         wait: &mut PendingWait,
+        origin: Origin<'_>,
     ) -> Result<Waited<State>, Error> {
         let job = &attempt.name;
         let stored: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
@@ -135,6 +145,7 @@ impl Steps<'_> {
         }
         if stored.is_none() {
             self.note_going_on(attempt).await?;
+            self.note_acting(attempt, origin.own_seen(), None).await?;
         }
         let mut winner = wait.deadline.winner.clone();
         // The job has retried the race, and has yet to pass the errors of its earlier tries.
@@ -153,7 +164,7 @@ impl Steps<'_> {
         let is_decided = wait.decide(winner.as_ref(), self.writer.records.node.now_ms());
         if wait.is_race() || winner.is_none() {
             if stored.is_none() {
-                self.check_room(job, attempt.failure.is_some())?;
+                self.check_room(attempt)?;
             }
             // Otherwise the commit that begins a step or suspends the attempt stores the deadline.
             let is_needed = is_decided || attempt.read(|state| state.has_running_tries());
