@@ -28,7 +28,7 @@ TESTS = "sdk/python/tests"
 BEHAVIOURS = "testing/suites/behaviours/programs"
 # The oldest and the newest supported Python, and the tests that depend on the version most.
 VERSIONS = ("python3.11", "python3.15")
-TESTS_OF_VERSIONS = ("annotations", "calls", "frameworks", "releases", "routes", "tries", "values")
+TESTS_OF_VERSIONS = ("annotations", "calls", "dropped", "frameworks", "releases", "routes", "tries", "values")
 EXAMPLES = ("chat", "agent", "shop", "room", "search")
 EXAMPLES_ON_POSTGRESQL = ("shop", "room", "search")
 # Only the quick start installs the SDK. Everything else imports it from the checkout, which must stay free of bytecode.

@@ -1,6 +1,7 @@
 """The state of one key, as handlers see it."""
 
 import json
+import sys
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -10,10 +11,12 @@ from . import _running, _wire
 from ._caller import Posted, Refused, check_caller
 from ._codec import Codec, load, read
 from ._collections import AsyncLog, AsyncMap, Log, Map
+from ._dropped import is_result_dropped
 from ._keys import Key, key_text
 from ._kind import DEFAULT_KIND, Kind
 from ._messages import Call, schema_of
 from ._outside import OutsideSession
+from ._rejections import SignalRefused
 from ._schema import Migrate, Revert, Schema
 from ._session import Handle, Session, initial
 from ._times import Retries, repetition, retry_policy, seconds
@@ -37,6 +40,14 @@ def _receiver(key: Key, kind: Kind | None = None) -> str:
     if not isinstance(key, Key):
         raise TypeError(f"a key must be a str, an int or a UUID, not {type(key).__name__}")
     return escape(kind._key(key) if kind else key_text(key))
+
+
+def _refused(job: str, name: str, *, is_awaited: bool) -> bool:
+    """The result of `signal_job` or `send_event`, whose caller must not lose a signal unnoticed."""
+    if is_result_dropped(sys._getframe(1), is_awaited=is_awaited):
+        advice = "handle the result False of signal_job() or send_event(), or assign it to `_`"
+        raise SignalRefused(409, f"the job {job!r} has not accepted {name!r}; {advice}")
+    return False
 
 
 class View(Handle, Generic[V]):
@@ -352,13 +363,18 @@ class Entity(BaseEntity[V], Snapshot[V]):
         """Commits a value for the job's `wait_for(name)` with this transaction. It is kept if the job does not wait yet.
 
         Returns False, and sends nothing, if the wait has timed out or has its signal, or if the job has ended or failed for good.
+        If you drop that result, the call raises `FunkError` with 409 instead. To ignore it on purpose, assign it to `_`.
+
         True does not promise that the job reads it. If the job ends first, `Kind.on_unread` gets it.
         """
-        return self._session.run(self._signal_job(job, name, value))
+        return self._session.run(self._signal_job(job, name, value)) or _refused(job, name, is_awaited=False)
 
     def send_event(self, job: str, name: str, value: object) -> bool:
-        """Commits one of the values that the job takes in order, with `next_event(name)`. False if the job has ended or failed for good."""
-        return self._session.run(self._signal_job(job, name, value, is_event=True))
+        """Commits one of the values that the job takes in order, with `next_event(name)`.
+
+        Returns False if the job has ended or failed for good. As with `signal_job`, dropping that result raises `FunkError`.
+        """
+        return self._session.run(self._signal_job(job, name, value, is_event=True)) or _refused(job, name, is_awaited=False)
 
     def take_unread_signals(self, job: str, model: Any = Any) -> list[tuple[str, Any]]:
         """Removes and returns the names and values of the signals and events that jobs of this name had not consumed when they ended.
@@ -426,11 +442,14 @@ class AsyncEntity(BaseEntity[V], AsyncSnapshot[V]):
 
         `Entity.signal_job` has the details.
         """
-        return await self._session.arun(self._signal_job(job, name, value))
+        return await self._session.arun(self._signal_job(job, name, value)) or _refused(job, name, is_awaited=True)
 
     async def send_event(self, job: str, name: str, value: object) -> bool:
-        """Commits one of the values that the job takes in order, with `next_event(name)`. False if the job has ended or failed for good."""
-        return await self._session.arun(self._signal_job(job, name, value, is_event=True))
+        """Commits one of the values that the job takes in order, with `next_event(name)`.
+
+        `Entity.send_event` has the details.
+        """
+        return await self._session.arun(self._signal_job(job, name, value, is_event=True)) or _refused(job, name, is_awaited=True)
 
     async def take_unread_signals(self, job: str, model: Any = Any) -> list[tuple[str, Any]]:
         """Removes and returns the names and values of the signals and events that jobs of this name had not consumed when they ended.

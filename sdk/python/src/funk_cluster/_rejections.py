@@ -33,13 +33,17 @@ class Rejected(FunkError):
     """The handler of a message has rejected it."""
 
 
+class SignalRefused(FunkError):
+    """A job has not accepted a signal, and its sender has dropped that result."""
+
+
 def own_error(error: Exception) -> FunkError | None:
     """The status that the program has raised, here or in a handler that it has called. None for the errors of the SDK and the proxy."""
     if isinstance(error, ExceptionGroup):
         members = [own_error(member) for member in error.exceptions]
         return members[0] if all(members) else None
-    # No retry cures an invalid key.
-    if isinstance(error, FunkError) and not (error.is_handled or isinstance(error, InvalidKey)):
+    # No retry cures an invalid key or a refused signal.
+    if isinstance(error, FunkError) and not (error.is_handled or isinstance(error, InvalidKey | SignalRefused)):
         # The program and the SDK raise the same class.
         packages = [frame.f_globals.get("__package__") for frame, _ in traceback.walk_tb(error.__traceback__)]
         if packages[-1:] == [__package__]:
