@@ -5,10 +5,11 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from funk_cluster import _attempt, _wire
+from funk_cluster import _attempt, _order, _wire
 from funk_cluster._attempt import NOT_STORED, PENDING, Attempt, Reply
 from funk_cluster._due import Due
 from funk_cluster._mutex import Mutex
+from funk_cluster._order import Order
 from funk_cluster._session import Session, Suspended
 
 BRANCHES = 50
@@ -51,8 +52,39 @@ def test_a_step_does_not_wake_all_others(monkeypatch: pytest.MonkeyPatch) -> Non
     assert run_branches(monkeypatch, NOT_STORED, str) == ["id"] * BRANCHES
 
 
-def test_an_error_does_not_wake_all_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert {type(outcome) for outcome in run_branches(monkeypatch, NOT_STORED, int)} == {ValueError}
+def received(turns: list[int]) -> list[int]:
+    """The order in which tasks get these turns. Those with lower turns have further to go before they report."""
+    order, reported = Order(bool, bool), []
+
+    async def branch(turn: int) -> None:
+        if not order.take(turn):
+            await order.wait(turn)
+        for _ in range(3 - turn % 3):
+            await asyncio.sleep(0)
+        reported.append(turn)
+
+    async def gather() -> None:
+        await asyncio.gather(*map(branch, turns))
+
+    asyncio.run(gather())
+    return reported
+
+
+def test_an_outcome_wakes_only_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses, perform = [], _wire._aperform
+
+    async def pause(step: _wire.Step) -> object:
+        pauses.append(step)
+        return await perform(step)
+
+    monkeypatch.setattr(_wire, "_aperform", pause)
+    assert received([*reversed(range(BRANCHES))]) == [*range(BRANCHES)]
+    assert len(pauses) < 5 * BRANCHES
+
+
+def test_an_outcome_that_no_branch_asks_for_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_order, "GAP_TIME", ROUND_TRIP)
+    assert received([5, 2, 3]) == [2, 3, 5]
 
 
 def test_an_attempt_ends_once_all_its_steps_back_off(monkeypatch: pytest.MonkeyPatch) -> None:

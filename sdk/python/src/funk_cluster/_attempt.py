@@ -5,24 +5,26 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, NoReturn
 
 from . import _forks, _running, _wire
 from ._branches import Branches, beside, complete, nested_operations, pause, retrieve, settle, shielded
 from ._codec import Codec, load, read
 from ._due import WAIT, Due
-from ._errors import CutOff, StepConflict, Unstorable, as_exception, causes, load_error, reason_to_give_up, store_error, time_of_error
+from ._errors import CutOff, StepConflict, Unstorable, as_exception, causes, load_error, reason_to_give_up, store_error
 from ._forks import Forks
 from ._mutex import Mutex
+from ._order import Order
 from ._permits import PERMITTED, Permit
 from ._replay import Replay
 from ._schema import Migrate
 from ._session import Session, Suspended
 from ._steps import NO_OPTIONS, Options, Step, in_version, with_version
 from ._tasks import start_thread
-from ._tries import CONFLICT, Try
+from ._tries import CONFLICT, LOST, Try
 from ._wire import EXCUSED, MAX_NAME_BYTES, FunkError, Steps, T, body_of, named, operation, query
 
 Reply = dict[str, Any]
@@ -46,24 +48,39 @@ class NotYet(Exception):
     """With this an action asks to run again, although nothing has failed."""
 
 
-class Failure(NamedTuple):
-    """The error that a step yields, and when it has occurred."""
+class Race(NamedTuple):
+    name: str
+    # Completed at the race's end. In a thread, that takes the place of a cancellation.
+    ended: Future[None]
 
-    error: Exception
-    at: float
+
+@dataclass(slots=True)
+class Operation:
+    """One call of a step or a wait."""
+
+    name: str
+    # The calling code may know the errors before this turn.
+    seen: int
+    # Only for a step of a race.
+    race: Race | None = None
+    # That of its outcome, until the job gets it.
+    turn: int | None = None
+
+    @property
+    def lost(self) -> Future[None] | None:
+        return self.race.ended if self.race else None
+
+    def noting_turn(self, request: Steps[Reply]) -> Steps[Reply]:
+        """A request is completed even if its task is cancelled, and later outcomes would wait for its turn."""
+        reply = yield from request
+        self.turn = reply.get("turn")
+        return reply
 
 
-def _check_in_race(lost: Future[None] | None) -> None:
-    """A race ends under the turn. So a loser that checks this under the turn commits nothing afterwards."""
-    if lost is not None and lost.done():
+def _unless_lost(reply: Reply) -> Reply:
+    if reply["status"] == LOST:
         raise asyncio.CancelledError
-
-
-def _end_race(lost: Future[None] | None) -> None:
-    """Its remaining steps have lost. That is certain once one of them has an outcome, although the proxy has yet to name the winner."""
-    with suppress(InvalidStateError):
-        if lost is not None:
-            lost.set_result(None)
+    return reply
 
 
 class Attempt:
@@ -75,6 +92,7 @@ class Attempt:
         self._wants_permits = not marks_steps
         self._permit: Permit | None = None
         self._branches = Branches()
+        self._order = Order(lambda: self._branches.is_turn_wanted, lambda: bool(self.error))
         # Guards the names of the steps and of the wait that have begun and not ended.
         self._lock = threading.RLock()
         self._steps: set[str] = set()
@@ -89,7 +107,6 @@ class Attempt:
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
         self._replay = Replay()
-        self._has_returned = False
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
 
@@ -131,7 +148,8 @@ class Attempt:
         """Stops abandoned code, and leaves the attempt alone."""
         if isinstance(own := self._session.current, Try):
             own.check_running()
-        _check_in_race(lost)
+        if lost is not None and lost.done():
+            raise asyncio.CancelledError
 
     async def _send(self, own: Session, steps: Steps[T]) -> T:
         """Runs steps that end the transaction of `own`."""
@@ -139,12 +157,12 @@ class Attempt:
             with self._or_abort():
                 return await self._run(own, steps)
 
-    async def _commit(self, method: str, path: str, body: bytes = b"", *, is_repeated: bool = False) -> Reply:
+    async def _commit(self, call: Operation, path: str, body: bytes = b"", *, is_repeated: bool = False) -> Reply:
         """Ends the transaction of the running code."""
         own = self._session.current
         async with self._branches.turn():
             try:
-                return await self._run(own, own.commit_with(operation(method, path, body), is_repeated=is_repeated))
+                return await self._run(own, call.noting_turn(own.commit_with(operation("POST", path, body), is_repeated=is_repeated)))
             except Exception as error:
                 self._check_wanted()
                 self.abort(error)
@@ -182,14 +200,34 @@ class Attempt:
             self._replay.add(page := await self._session.arun(self._session.read_outcomes()))
             has_more = page["more"]
 
+    def _new_call(self, name: str, race: Race | None = None) -> Operation:
+        # A race looks after its own tasks.
+        if not race:
+            self.forks.note_caller()
+        self._order.note_call()
+        return Operation(name, self._forks.seen(), race)
+
     @contextmanager
-    def _opened(self) -> Iterator[None]:
+    def _opened(self, call: Operation) -> Iterator[None]:
         self._check_wanted()
         _running.branch_of.set(self._session)
         if self.error:
             raise Suspended
         with self._branches.opened():
-            yield
+            try:
+                yield
+            finally:
+                if call.turn is not None:
+                    self._order.pass_over(call.turn)
+
+    async def _deliver(self, call: Operation, *, is_error: bool = False) -> None:
+        """Returns when the job may get the outcome."""
+        turn, call.turn = call.turn, None
+        if turn is not None and not self._order.take(turn):
+            with self._branches.opened():
+                await self._order.wait(turn)
+        if is_error and turn is not None:
+            self._forks.note_error(turn)
 
     async def _idle(self, name: str, is_due: Callable[[], bool] = bool, lost: Future[None] | None = None) -> None:
         """Returns when the pending step or wait should ask again. Ends the attempt if all are pending."""
@@ -197,7 +235,7 @@ class Attempt:
         is_branch = _wire.is_in_event_loop() and asyncio.current_task() is not self._forks.main
 
         def is_idle() -> bool:
-            if is_branch and not self._has_returned and time.monotonic() < self._branches.active_at + BRANCH_TIME:
+            if is_branch and not session.holds_changes and time.monotonic() < self._branches.active_at + BRANCH_TIME:
                 return False
             if time.monotonic() < self._lingers_until and may_ask():
                 return False
@@ -205,7 +243,7 @@ class Attempt:
 
         def may_ask() -> bool:
             """Asking must not commit half of another branch's transaction."""
-            return not session.current.is_locked
+            return session.current.holds_changes or not session.current.is_locked
 
         self._branches.notify(pending=1)
         try:
@@ -232,25 +270,18 @@ class Attempt:
         async with self._branches.turn():
             if not is_idle() or self.error:
                 return
-            # The handler's last changes belong to the job's end, and the next attempt makes them again.
-            if self._has_returned:
-                await self._send(session, session.end("rollback"))
             await self._send(session, session.commit_with(operation("POST", "/suspend")))
             session.is_waiting = True
 
-    async def step(
-        self, name: str, action: Action, model: Any, options: Options = NO_OPTIONS, *, is_update: bool = False, lost: Future[None] | None = None
-    ) -> Any:
-        """In a thread, the future `lost` takes the place of a cancellation."""
-        # A race looks after its own tasks.
-        note_caller = self.forks.note_caller if lost is None else bool
-        note_caller()
+    async def step(self, name: str, action: Action, model: Any, options: Options = NO_OPTIONS, *, is_update: bool = False, race: Race | None = None) -> Any:
+        call = self._new_call(name, race)
         with self._lock:
             permit, self._permit = self._permit, None
-        if self._branches.is_turn_free and not self.error and (data := self._take_replayed(name)) is not None:
+        if self._branches.is_turn_free and not self.error and (data := self._take_replayed(call)) is not None:
             self._branches.active_at = time.monotonic()
+            await self._deliver(call)
             return self.decode(model, data, has_version=True, migrate=options.migrate)
-        with self._opened():
+        with self._opened(call):
             with self._or_abort(), self._lock:
                 path = named("steps", name)
                 if name in self._steps:
@@ -262,19 +293,24 @@ class Attempt:
             outcome = None
             try:
                 async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
-                    if isinstance(outcome := await self._outcome(name, path, action, model, options, lost, permit), Failure):
-                        await (pause(CUT_OFF_TIME, lost) if isinstance(outcome.error, CutOff) else self._branches.await_earlier_errors(outcome.at))
-                        raise outcome.error
+                    outcome = await self._outcome(call, path, action, model, options, permit)
+                await self._deliver(call, is_error=isinstance(outcome, Exception))
+                if isinstance(outcome, CutOff):
+                    await pause(CUT_OFF_TIME, call.lost)
+                if isinstance(outcome, Exception):
+                    raise outcome
                 self._replay.note_ended("steps", name)
                 return self.decode(model, outcome, has_version=True, migrate=options.migrate)
             except (Exception, asyncio.CancelledError) as error:
-                # Others may have begun to await the task meanwhile.
-                note_caller()
                 self._raised.pop(name, None)
-                self._raised[name] = error
-                # The proxy knows the losers of a race.
-                if isinstance(error, asyncio.CancelledError) and outcome is None and lost is None:
-                    self._session.cancellations.append(operation("PUT", f"{path}/error", store_error(CutOff(f"the step {name} was cancelled"))))
+                if isinstance(error, Exception) or (isinstance(outcome, Exception) and not isinstance(outcome, CutOff)):
+                    self._raised[name] = error
+                elif outcome is None and not race:
+                    cut_off = store_error(CutOff(f"the step {name} was cancelled"))
+                    self._session.cancellations.append(operation("PUT", f"{path}/error?cut_off=true", cut_off))
+                # Others may have begun to await the task meanwhile.
+                if not race:
+                    self.forks.note_caller()
                 raise
             finally:
                 self._steps.remove(name)
@@ -314,52 +350,50 @@ class Attempt:
                 with suppress(FunkError):
                     await self._run(session, session.leave_limit(path))
 
-    def _take_replayed(self, name: str) -> bytes | None:
-        return self._replay.take_result(name) if self._session.current.is_settled else None
+    def _take_replayed(self, call: Operation) -> bytes | None:
+        if not (self._session.current.is_settled and (outcome := self._replay.take_result(call.name))):
+            return None
+        call.turn = outcome.turn
+        return outcome.data
 
     def _may_skip_begin(self, name: str, options: Options) -> bool:
         """Whether the request that begins this step would find no outcome, and commit nothing but its mark."""
         is_plain = options is NO_OPTIONS and nested_operations.get() is None and len(name) <= MAX_NAME_BYTES
         return is_plain and self._branches.is_alone and self._session.is_settled and not self._raised and self._replay.is_new(name)
 
-    async def _outcome(self, name: str, path: str, action: Action, model: Any, options: Options, lost: Future[None] | None, permit: Permit | None) -> bytes | Failure:
+    async def _outcome(self, call: Operation, path: str, action: Action, model: Any, options: Options, permit: Permit | None) -> bytes | Exception:
         """Tries the step until it has a result, or an error that the job gets."""
-        session = self._session
-        begin = f"{path}?errors=true&tries=true" + (options.limit._query() if options.limit else "")
+        session, name = self._session, call.name
+        begin = path + query({"errors": "true", "tries": "true", "race": call.race and call.race.name, "seen": call.seen}) + (options.limit._query() if options.limit else "")
         async with self._branches.turn():
             # Another branch may have had the turn when this step was called.
-            if (data := self._take_replayed(name)) is not None:
+            if (data := self._take_replayed(call)) is not None:
                 return data
             if permit and not permit.has_expired and self._may_skip_begin(name, options):
                 reply = {"status": NOT_STORED, "text": f"{permit.step_id(name)} 1"}
             else:
-                reply = await self._begin(begin, lost)
-        while reply["status"] in (PENDING, NOT_STORED):
-            self._check_wanted(lost)
+                reply = await self._commit(call, begin)
+        while _unless_lost(reply)["status"] in (PENDING, NOT_STORED):
+            self._check_wanted(call.lost)
             if reply["status"] == PENDING:
-                reply = await self._ask_again(name, begin, lost)
+                reply = await self._ask_again(call, begin)
                 continue
             session.tries.add(own := Try(session, name, body_of(reply)))
             try:
-                data = self.encode(name, model, await self._act(own, action, options.timeout, lost), has_version=True)
-                await self._finish(own, data, lost)
+                data = self.encode(name, model, await self._act(own, action, options.timeout, call.lost), has_version=True)
+                await self._finish(call, own, data)
                 return data
             except Exception as error:
-                failure = await self._fail(own, error, options, lost)
+                failure = await self._fail(call, own, error, options)
             finally:
                 await self._close(own)
-            if failure:
+            if failure is not None:
                 return failure
-            reply = await self._begin(begin, lost, is_repeated=True)
+            reply = await self._commit(call, begin, is_repeated=True)
         if reply["status"] == FAILED:
             with self._or_abort(), session.reading():
-                return Failure(load_error(body_of(reply)), time_of_error(body_of(reply)))
+                return load_error(body_of(reply))
         return body_of(reply)
-
-    async def _begin(self, path: str, lost: Future[None] | None, *, is_repeated: bool = False) -> Reply:
-        async with self._branches.turn():
-            _check_in_race(lost)
-            return await self._commit("POST", path, is_repeated=is_repeated)
 
     async def _act(self, own: Try, action: Action, timeout: float | None, lost: Future[None] | None) -> Any:
         nested: list[None] = []
@@ -380,7 +414,7 @@ class Attempt:
         await forks.let_start(0)
         while not forks.have_ended:
             await pause(_forks.POLL_INTERVAL, lost)
-            _check_in_race(lost)
+            self._check_wanted(lost)
         if error := forks.take_error():
             raise error
 
@@ -389,18 +423,15 @@ class Attempt:
         session = self._session
         return len(session.tries) == 1 and session.is_used_without_context
 
-    async def _finish(self, own: Try, data: bytes, lost: Future[None] | None) -> None:
+    async def _finish(self, call: Operation, own: Try, data: bytes) -> None:
         result = operation("PUT", f"/steps/{own.name}" + "?next=true" * self._wants_permits, data)
         async with self._branches.turn():
-            _check_in_race(lost)
-            reply = await self._send(own, own.finish(result, takes_along=self._shares_transaction()))
+            reply = _unless_lost(await self._send(own, call.noting_turn(own.finish(result, takes_along=self._shares_transaction()))))
             self._permit = Permit(body_of(reply)) if reply["status"] == PERMITTED else None
-            if own.has_result:
-                _end_race(lost)
         if reply["status"] == CONFLICT:
             raise StepConflict(f"the step {own.name!r} has changed the entity, but what it had read is outdated; use update_once()")
 
-    async def _fail(self, own: Try, error: Exception, options: Options, lost: Future[None] | None) -> Failure | None:
+    async def _fail(self, call: Operation, own: Try, error: Exception, options: Options) -> Exception | None:
         """Reports the error of a try. Returns None if the step is retried."""
         session = self._session
         if session.is_waiting:
@@ -410,17 +441,12 @@ class Attempt:
         if session.is_unreadable(error):
             self.abort(error)
         own.drop()
-        self._replay.stop()
         with self._or_abort():
             parameters = options.parameters_after(error, own.number)
             stored = b"" if isinstance(error, NotYet) else store_error(error)
         report = operation("PUT", f"/steps/{own.name}/error" + query(parameters).removesuffix("?"), stored)
-        async with self._branches.turn():
-            _check_in_race(lost)
-            if (await self._send(own, own.report(report)))["status"] == PENDING:
-                return None
-            _end_race(lost)
-        return Failure(self._copy(error, stored), time_of_error(stored))
+        reply = _unless_lost(await self._send(own, call.noting_turn(own.report(report))))
+        return None if reply["status"] == PENDING else self._copy(error, stored)
 
     def _copy(self, error: Exception, stored: bytes) -> Exception:
         """The error as later attempts get it."""
@@ -457,50 +483,48 @@ class Attempt:
             if self._shares_transaction() and (session.is_in_transaction or session.has_callbacks):
                 await self._send(session, session.end("rollback"))
 
-    async def _ask_again(self, name: str, path: str, lost: Future[None] | None) -> Reply:
+    async def _ask_again(self, call: Operation, path: str) -> Reply:
         """Asks for the retry of a step, once that may be due."""
+        name, lost = call.name, call.lost
         try:
             # The step that is watching may need the turn.
             if not self._branches.has_turn:
                 with self._branches.pending():
                     await beside(self._watching.acquire(name, unless=lambda: name in self._due.names or self._is_abandoned(lost)))
             await self._idle(name, lost=lost)
-            return await self._begin(path, lost, is_repeated=True)
+            return await self._commit(call, path, is_repeated=True)
         finally:
             self._watching.release(name)
 
-    async def wait(self, resource: str, name: str, after: str | None) -> Reply:
-        self.forks.note_caller()
-        with self._opened():
-            return await self._await_outcome(resource, name, after)
+    async def wait(self, resource: str, name: str, after: str | None) -> bytes | None:
+        """The signal or event, or None after the timeout."""
+        with self._opened(call := self._new_call(name)):
+            data = await self._await_outcome(call, resource, after)
+            await self._deliver(call)
+            return data
 
-    async def _await_outcome(
-        self, resource: str, name: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool, lost: Future[None] | None = None
-    ) -> Reply:
-        """`start` is called if the wait is pending. Its result says when to ask again at once. The outcome completes the future `lost`."""
-        session = self._session
+    async def _await_outcome(self, call: Operation, resource: str, after: str | None, body: bytes = b"", start: Callable[[], Callable[[], bool]] = lambda: bool) -> bytes | None:
+        """`start` is called if the wait is pending. Its result says when to ask again at once."""
+        session, name = self._session, call.name
         with self._or_abort(), self._lock:
             self._permit = None
             self._replay.check_unused(resource, name)
             skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
-            path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true"})
+            path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true", "seen": call.seen})
             if self._wait is not None:
                 advice = "use race() for the first of them, or wait for one after the other"
                 raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
             if self._branches.is_turn_free and session.current.is_settled and (replayed := self._replay.take_wait(resource, name)):
                 self._replay.note_ended(resource, name)
-                return replayed
+                call.turn = replayed.turn
+                return None if replayed.has_timed_out else replayed.data
             self._wait = name
         try:
             # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
             if session.current.has_callbacks:
-                await self._commit("POST", "/commit")
+                await self._commit(call, "/commit")
             is_due = None
-            while True:
-                async with self._branches.turn():
-                    if (reply := await self._commit("POST", path, body, is_repeated=is_due is not None))["status"] != PENDING:
-                        _end_race(lost)
-                        break
+            while (reply := await self._commit(call, path, body, is_repeated=is_due is not None))["status"] == PENDING:
                 await self._idle(WAIT, is_due := is_due or start())
         except (asyncio.CancelledError, FunkError):
             # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
@@ -513,29 +537,38 @@ class Attempt:
             session.is_waiting = True
             raise Suspended
         self._replay.note_ended(resource, name)
-        return reply
+        return None if reply["status"] == TIMED_OUT else body_of(reply)
 
     async def race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner. One that is a step has its result as `value`."""
-        self.forks.note_caller()
         # The race counts as open until its losers have ended. One that backs off could otherwise suspend the attempt.
-        with self._opened():
-            winner = await self._run_race(name, sources, steps, after)
-        if winner and winner["type"] == "step" and "value" not in winner:
-            if winner["name"] not in steps:
-                self.abort(FunkError(EXCUSED, f"the step {winner['name']!r} has won the race {name!r}, which no longer has it"))
-            winner["value"] = await self.step(winner["name"], *steps[winner["name"]]._arguments)
-        return winner
+        with self._opened(call := self._new_call(name)):
+            try:
+                winner = await self._run_race(call, sources, steps, after)
+                if winner and winner["type"] == "step" and "value" not in winner:
+                    winner["value"] = await self._stored_winner(name, winner["name"], steps)
+            except Exception:
+                await self._deliver(call, is_error=True)
+                raise
+            await self._deliver(call)
+            return winner
 
-    async def _run_race(self, name: str, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
+    async def _stored_winner(self, race: str, name: str, steps: Mapping[str, Step]) -> Any:
+        if name not in steps:
+            self.abort(FunkError(EXCUSED, f"the step {name!r} has won the race {race!r}, which no longer has it"))
+        # The race must not keep the attempt running while this step backs off.
+        with self._branches.pending():
+            return await self.step(name, *steps[name]._arguments)
+
+    async def _run_race(self, call: Operation, sources: list[dict[str, str]], steps: Mapping[str, Step], after: str | None) -> Reply | None:
         """The winner has no `value` if an earlier attempt has run it."""
         started: dict[str, Any] = {}
-        lost: Future[None] = Future()
+        race = Race(call.name, Future())
 
         async def run(step: str) -> Any:
             # `start` has counted the step already.
             nested_operations.set([])
-            return await self.step(step, *steps[step]._arguments, lost=lost)
+            return await self.step(step, *steps[step]._arguments, race=race)
 
         def note_done(task: Any) -> None:
             retrieve(task)
@@ -550,10 +583,9 @@ class Attempt:
             return lambda: any(task.done() for task in started.values())
 
         try:
-            reply = await self._await_outcome("races", name, after, json.dumps(sources).encode(), start, lost)
-            if reply["status"] == TIMED_OUT:
+            if (data := await self._await_outcome(call, "races", after, json.dumps(sources).encode(), start)) is None:
                 return None
-            winner: Reply = json.loads(body_of(reply))
+            winner: Reply = json.loads(data)
             if winner["type"] != "step" or (task := started.get(winner["name"])) is None:
                 return winner
             await self._branches.until(task.done)
@@ -561,7 +593,7 @@ class Attempt:
                 raise Suspended
             return winner | {"value": task.result()}
         finally:
-            _end_race(lost)
+            race.ended.set_result(None)
             if losers := {step: task for step, task in started.items() if not task.done()}:
                 for task in losers.values():
                     task.cancel()
@@ -588,7 +620,7 @@ class Attempt:
         self._forks.main = asyncio.current_task()
         try:
             await handler
-            self._has_returned = True
+            session.holds_changes = True
         except BaseException as raised:
             if isinstance(raised, asyncio.CancelledError) and session.cancelled.is_set():
                 raise
@@ -603,7 +635,7 @@ class Attempt:
     async def _await_forks(self) -> None:
         """Lets the steps end that the job has not awaited. Their errors become the job's."""
         forks, returned_at = self._forks, time.monotonic()
-        if self._has_returned:
+        if self._session.holds_changes:
             await forks.let_start(BRANCH_TIME)
         while True:
             await self.drained()
@@ -623,7 +655,7 @@ class Attempt:
         reason = reason_to_give_up(error) if may_give_up else None
         unhandled: list[str] = []
         for name, own in self._raised.copy().items():
-            # The branches that the error has cancelled run again with it.
+            # If the error has cancelled a step before the job got that step's own error, both run again.
             if any(own is cause for cause in causes(error)) or (unhandled and isinstance(own, asyncio.CancelledError)):
                 unhandled.append(name)
         reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if reason or not session.cancelled.is_set()]

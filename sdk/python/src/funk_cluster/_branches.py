@@ -48,10 +48,14 @@ async def pause(seconds: float, until: Future[Any] | None = None) -> None:
     await beside(steps())
 
 
-async def settle() -> None:
-    """Lets the other branches reach their next operation."""
+async def pass_loop_turns() -> None:
     for _ in range(SETTLING_TURNS * _wire.is_in_event_loop()):
         await asyncio.sleep(0)
+
+
+async def settle() -> None:
+    """Lets the other branches reach their next operation."""
+    await pass_loop_turns()
     await pause(SETTLING_TIME)
 
 
@@ -80,9 +84,6 @@ class Branches:
         self._open = self._pending = 0
         # Not fair, so that a step whose action awaits nothing overlaps no other.
         self._turn = Mutex(is_fair=False)
-        self._turns = 0
-        # When each of the errors occurred that are about to be raised. The future completes once its error is the earliest.
-        self._raising: dict[Future[None], float] = {}
 
     @property
     def are_all_pending(self) -> bool:
@@ -96,6 +97,10 @@ class Branches:
     @property
     def is_turn_free(self) -> bool:
         return self._turn.holder is None
+
+    @property
+    def is_turn_wanted(self) -> bool:
+        return not self._turn.is_unused
 
     @property
     def has_turn(self) -> bool:
@@ -157,31 +162,5 @@ class Branches:
             yield
         finally:
             _turn.reset(token)
-            self._turns += 1
             self._turn.release(own)
             self.notify()
-
-    async def await_earlier_errors(self, at: float) -> None:
-        """Holds an error back until other branches have got their stored results, and their errors from before this time (rule W6)."""
-        own: Future[None] = Future()
-        with self._lock:
-            self._raising[own] = at
-        try:
-            # Other branches cannot run while an update has the turn.
-            while _turn.get() is None and self._open > 1:
-                if not own.done() and self._earliest_error() is not own:
-                    await pause(60, own)
-                turns = self._turns
-                await settle()
-                if turns == self._turns and self._turn.is_unused and self._earliest_error() is own:
-                    break
-        finally:
-            with self._lock:
-                del self._raising[own]
-                self._turns += 1
-                if (earliest := self._earliest_error()) and not earliest.done():
-                    earliest.set_result(None)
-
-    def _earliest_error(self) -> Future[None] | None:
-        with self._lock:
-            return min(self._raising, key=self._raising.__getitem__, default=None)

@@ -1,7 +1,6 @@
 """The exceptions of jobs, and the form in which those of steps are stored."""
 
 import json
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime
@@ -276,7 +275,7 @@ def _unpack_error(stored: dict[str, Any]) -> Exception:
 def store_error(error: BaseException) -> bytes:
     """A line for operators, and then JSON."""
     line = " ".join(describe(error)[:MAX_LINE_CHARACTERS].split())
-    packed = (_pack_error(error, depth) | {"at": time.time()} for depth in (MAX_DEPTH, 0))
+    packed = (_pack_error(error, depth) for depth in (MAX_DEPTH, 0))
     forms = (f"{line}\n{json.dumps(one, ensure_ascii=False)}".encode(errors="replace") for one in packed)
     return next(form for form in forms if len(form) <= MAX_STORED_BYTES)
 
@@ -287,7 +286,3 @@ def load_error(stored: bytes) -> Exception:
     Reading an attribute that was dropped raises an error.
     """
     return _unpack_error(json.loads(stored.partition(b"\n")[2]))
-
-
-def time_of_error(stored: bytes) -> float:
-    return float(json.loads(stored.partition(b"\n")[2])["at"])

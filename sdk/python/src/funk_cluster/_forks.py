@@ -17,13 +17,22 @@ from ._branches import pause
 STARTING_TURNS = 5
 # In seconds: how often the end of a job or a try looks at them.
 POLL_INTERVAL = 0.01
+# In seconds: how long the code that submits work to a pool may take to wait for it. `as_completed` does not order what has ended before.
+SUBMITTING_TIME = 0.05
 
 
 class PoolWork:
     """What a job has submitted to a `ThreadPoolExecutor`. Its future does not note who has taken its exception, so this does."""
 
     def __init__(self) -> None:
-        self.has_steps = self.is_observed = False
+        self.has_steps = self.is_observed = self.may_know_errors = False
+        self._future: Future[Any] | None = None
+        self._submitted_at = 0.0
+
+    @property
+    def has_reported(self) -> bool:
+        """Whether it has ended, and its submitter has had the time to see that."""
+        return self.is_observed or bool(self._future and self._future.done() and time.monotonic() > self._submitted_at + SUBMITTING_TIME)
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         token = _pool_work.set(self)
@@ -39,13 +48,22 @@ class PoolWork:
                     return method(*arguments, **keywords)
                 finally:
                     self.is_observed |= future.done()
+                    if taker := _pool_work.get():
+                        taker.may_know_errors = True
 
             return take
 
+        self._submitted_at, self._future = time.monotonic(), future
         vars(future).update(result=observing(future.result), exception=observing(future.exception))
 
 
 _pool_work: ContextVar[PoolWork | None] = ContextVar("funk_pool_work", default=None)
+
+Branch = asyncio.Task[Any] | PoolWork | threading.Thread
+
+
+def running_branch() -> Branch:
+    return (asyncio.current_task() if _wire.is_in_event_loop() else _pool_work.get()) or threading.current_thread()
 
 
 def _awaiters(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
@@ -62,6 +80,11 @@ def _awaiters(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
         yield from (one for one in found if isinstance(one, asyncio.Future))
 
 
+def _has_untaken_error(future: object) -> bool:
+    """asyncio sets this flag to log "exception was never retrieved"."""
+    return getattr(future, "_log_traceback", False)
+
+
 class Forks:
     def __init__(self) -> None:
         # The task that runs the job's function, or the action.
@@ -71,6 +94,10 @@ class Forks:
         self._futures: dict[asyncio.Future[Any], None] = {}
         self._submitted: dict[Future[Any], PoolWork] = {}
         self._calls: list[tuple[str, Coroutine[Any, Any, Any]]] = []
+        # The turn of each error of a step, with the branch that has got it.
+        self._failed: list[tuple[int, Branch]] = []
+        # The tasks among those branches, and the futures that have awaited one of them at the time of its error.
+        self._informed: set[asyncio.Future[Any]] = set()
 
     def note_caller(self) -> None:
         """The running task or thread uses a step or a wait."""
@@ -86,6 +113,39 @@ class Forks:
             if awaiter is not self.main and awaiter not in self._futures:
                 self._futures[awaiter] = None
                 self._note_awaiters(awaiter)
+
+    def note_error(self, turn: int) -> None:
+        """The running branch gets the error of a step."""
+        self._failed.append((turn, branch := running_branch()))
+        if isinstance(branch, PoolWork):
+            branch.may_know_errors = True
+        found: list[asyncio.Future[Any]] = [branch] if isinstance(branch, asyncio.Task) else []
+        for future in found:
+            found += [awaiter for awaiter in _awaiters(future) if awaiter not in found]
+        self._informed.update(found)
+
+    def seen(self) -> int:
+        """The turn after that of the last error that the running code may know. Its next step counts as acting on those errors (rule W6)."""
+        if not self._failed or self._is_sibling(running_branch()):
+            return 0
+        return next((turn + 1 for turn, branch in reversed(self._failed) if not _has_untaken_error(branch)), 0)
+
+    def _is_sibling(self, branch: Branch) -> bool:
+        """Whether it only runs beside the branches that have got errors."""
+        if not isinstance(branch, asyncio.Task):
+            return isinstance(branch, PoolWork) and not branch.may_know_errors
+        # A sibling meets the failed task in the future of `gather` or `wait`. Any other task meets it in a task, or not at all.
+        future: asyncio.Future[Any] | None = branch
+        visited = set()
+        while future is not None and future not in self._informed and future not in visited:
+            visited.add(future)
+            future = next(_awaiters(future), None)
+        return future in self._informed and not isinstance(future, asyncio.Task)
+
+    def new_work(self) -> PoolWork:
+        work = PoolWork()
+        work.may_know_errors = self.seen() > 0
+        return work
 
     def note_submitted(self, future: Future[Any], work: PoolWork) -> None:
         work.watch(future)
@@ -119,8 +179,7 @@ class Forks:
 
     def take_error(self) -> BaseException | None:
         """What has failed without anyone noticing. Several errors form a group."""
-        # asyncio sets this flag to log "exception was never retrieved".
-        found = [future.exception() for future in self._futures if future.done() and getattr(future, "_log_traceback", False)]
+        found = [future.exception() for future in self._futures if future.done() and _has_untaken_error(future)]
         found += [future.exception() for future, work in self._work() if work.has_steps and not work.is_observed]
         for name, call in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:

@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Unpack, cast, overload
 
-from ._attempt import TIMED_OUT, Action, Attempt, NotYet
+from ._attempt import Action, Attempt, NotYet
 from ._branches import beside, complete
 from ._entity import AsyncEntity, BaseEntity, Entity
 from ._errors import JobFailed
@@ -108,8 +108,8 @@ class BaseJob(BaseEntity[V]):
         return None if data is None else data.decode()
 
     async def _wait(self, resource: str, name: str, model: Any, timeout: Duration | None) -> Any:
-        reply = await self._attempt.wait(resource, name, None if timeout is None else seconds(timeout))
-        return None if reply["status"] == TIMED_OUT else self._attempt.decode(model, body_of(reply))
+        data = await self._attempt.wait(resource, name, None if timeout is None else seconds(timeout))
+        return None if data is None else self._attempt.decode(model, data)
 
     async def _race(self, name: str, signals: Names, events: Names, steps: Actions, timeout: Duration | None) -> Winner | None:
         runs = {step: _as_step(action) for step, action in steps.items()}
@@ -141,7 +141,7 @@ class Job(BaseJob[V], Entity[V]):
     Each step, wait and sleep has a name of its own, and commits the open transaction. They raise only the exceptions of your own actions.
     To wait, or after any other error, they end the attempt with an exception that `except Exception` does not catch. `finally` blocks run.
 
-    Changes, messages and calls outside steps take effect once, however often the job starts again.
+    Changes, messages and calls outside steps take effect once, however often the job starts again. Its reads of the entity get the same replies.
     """
 
     # A result that does not fit its model becomes `object`, so that its use is an error.

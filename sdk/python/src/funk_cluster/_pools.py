@@ -11,7 +11,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from . import _running
-from ._forks import PoolWork
 
 
 @functools.cache
@@ -28,7 +27,7 @@ def pass_on_causes() -> None:
         function = functools.partial(_running.run_for, origin, function)
         if not ((own := origin.step or origin.session) and (forks := own.forks)):
             return original(pool, function, *arguments, **keywords)
-        work = PoolWork()
+        work = forks.new_work()
         forks.note_submitted(future := original(pool, work.run, function, *arguments, **keywords), work)
         return future
 

@@ -2,15 +2,22 @@
 
 import base64
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 
 from ._wire import FunkError
+
+
+class Outcome(NamedTuple):
+    data: bytes
+    turn: int | None
+    has_timed_out: bool
 
 
 class Replay:
     def __init__(self) -> None:
         self.has_pages = False
         self._rows: dict[str, bytes] = {}
+        self._turns: dict[str, int] = {}
         # The proxy does not learn what is replayed, so it can neither reject a second use of a name, nor count the events.
         self._used: set[str] = set()
         self._races: set[str] = set()
@@ -21,9 +28,10 @@ class Replay:
         self.has_pages = True
         self._rows |= {item: text.encode() for item, text in page["text"]}
         self._rows |= {item: base64.b64decode(text) for item, text in page["base64"]}
+        self._turns |= page.get("turns", {})
 
     def stop(self) -> None:
-        """Leaves all further outcomes to the proxy, as after an error that it must store when the job continues."""
+        """Leaves all further outcomes to the proxy."""
         self._rows.clear()
         self._has_stopped = True
 
@@ -31,20 +39,22 @@ class Replay:
         """Whether this name is known to have no result, and to be unused."""
         return not (self._has_stopped or step in self._used or step in self._races or f"step/{step}" in self._rows)
 
-    def take_result(self, step: str) -> bytes | None:
-        if step in self._used or (result := self._rows.pop(f"step/{step}", None)) is None:
+    def take_result(self, step: str) -> Outcome | None:
+        if step in self._used or not (outcome := self._take(f"step/{step}")):
             return None
         self._used.add(step)
-        return result
+        return outcome
 
-    def take_wait(self, resource: str, name: str) -> dict[str, Any] | None:
-        """The reply that the proxy would give."""
+    def take_wait(self, resource: str, name: str) -> Outcome | None:
         if resource == "races":
             return None
         source, wait = ("event", f"{name} {self.event_counts[name]}") if resource == "events" else ("signal", name)
-        if resource != "sleeps" and (value := self._rows.pop(f"{source}/{wait}", None)) is not None:
-            return {"status": 200, "base64": base64.b64encode(value)}
-        return None if self._rows.pop(f"wait/{wait}", None) is None else {"status": 204}
+        return (resource != "sleeps" and self._take(f"{source}/{wait}")) or self._take(f"wait/{wait}")
+
+    def _take(self, item: str) -> Outcome | None:
+        if (data := self._rows.pop(item, None)) is None:
+            return None
+        return Outcome(data, self._turns.pop(item, None), has_timed_out=item.startswith("wait/"))
 
     def check_unused(self, resource: str, name: str) -> None:
         if resource != "events" and name in self._used:

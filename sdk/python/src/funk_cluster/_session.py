@@ -149,6 +149,12 @@ class Session:
         self.has_sent_writes = False
         # Whether a thread without a context has used the open transaction while a step ran. It may work for that step.
         self.is_used_without_context = False
+        # Once a job's function has returned, its changes belong to the job's end. Steps that nothing has awaited leave them alone.
+        self.holds_changes = False
+        # Only in a job: the writes that the proxy has. None if the program has seen the reply of one, so that it cannot be sent again.
+        self._sent: list[str] | None = []
+        # The owner records the snapshots of a job with its next step or wait.
+        self._has_read_snapshot = False
         self._is_pending = False
         # Of the open transaction, and of those that have been committed.
         self._callbacks: list[Callback] = []
@@ -221,7 +227,7 @@ class Session:
     def is_settled(self) -> bool:
         """Whether a commit would have nothing to do, and would succeed."""
         has_ended = self.failure or self.is_waiting or self._is_closed
-        return not (has_ended or self._callbacks or self.cancellations or self.is_in_transaction or self.is_busy)
+        return not (has_ended or self._callbacks or self.cancellations or self.is_in_transaction or self._has_read_snapshot or self.is_busy)
 
     def reading(self) -> AbstractContextManager[None]:
         """Notes an error of decoding. Another version of the program may have written the data, so a job uses up no attempt."""
@@ -350,6 +356,7 @@ class Session:
         is_snapshot = all(path.startswith("/snapshot") for path in paths)
         if is_snapshot:
             self._check()
+            self._has_read_snapshot = True
         else:
             self._use()
         replies = yield from self._send([operation("GET", path) for path in paths], is_snapshot)
@@ -361,12 +368,15 @@ class Session:
     def write_now(self, method: str, path: str, body: bytes = b"") -> Steps[dict[str, Any]]:
         """For a write whose reply the program needs."""
         self.write(method, path, body)
+        self._sent = None
         return (yield from self._send([], is_snapshot=False))[-1]
 
     def _send(self, reads: list[str], is_snapshot: bool) -> Steps[list[dict[str, Any]]]:
         # Writes would take the lock that a snapshot avoids.
         writes = [] if is_snapshot else self._take_writes()
         self.is_locked |= not is_snapshot
+        if self.forks and self._sent is not None:
+            self._sent += writes
         # Not in a stream, whose head may still be on its way to the proxy.
         if writes and self.headers is not None and not self._is_pending:
             writes, self._is_pending = [PENDING, *writes], True
@@ -432,6 +442,11 @@ class Session:
         self._check()
         if is_repeated and not self.is_locked:
             return (yield from self._call([*self._take_cancellations(), last]))[-1]
+        if self.holds_changes and (sent := self._sent) is not None:
+            if sent:
+                yield from self._commit_changes([operation("POST", "/rollback")])
+                self._writes[:0] = sent
+            return (yield from self._commit_changes([*self._take_cancellations(), last]))
         changes, callbacks = (yield from self._changes()), self._take_callbacks()
         reply = yield from self._commit_changes([*self._take_cancellations(), *changes, last])
         self._due_callbacks += callbacks
@@ -449,7 +464,8 @@ class Session:
         return replies[-1]
 
     def _note_end(self) -> None:
-        self.has_sent_writes = self._is_pending = self.is_locked = False
+        self.has_sent_writes = self._is_pending = self.is_locked = self._has_read_snapshot = False
+        self._sent = []
         # A thread may have written while the request was in flight.
         self.is_used_without_context &= self.is_in_transaction
 

@@ -20,6 +20,8 @@ from ._wire import FunkError, Steps, exchange, operation
 
 # The status of a result that was not stored, because the try has read outdated state.
 CONFLICT = 203
+# The status of each request of a step that has lost its race.
+LOST = 206
 
 
 class Try(Session):
@@ -157,7 +159,7 @@ class Try(Session):
             callbacks += job._take_callbacks()
             job.is_used_without_context = False
         reply = yield from committer._commit_changes([*changes, result])
-        if reply["status"] != CONFLICT:
+        if reply["status"] not in (CONFLICT, LOST):
             self.has_result = True
             self._due_callbacks += callbacks
         return reply

@@ -10,6 +10,7 @@ import forks
 import limited
 import payments
 import processes
+import replays
 import tries
 from funk_cluster import AsyncEntity, ChangePage, Entity, FunkError, Kind, message
 from funk_cluster._tasks import Shutdown
@@ -67,7 +68,7 @@ notes = Kind("note")
 unregistered = Kind("unregistered")
 lists = Kind("list", Cart, version=2, migrate=from_v1)
 failed_pages: list[object] = []
-KINDS = [carts, stock, notes, lists, *forks.KINDS, *limited.KINDS, *payments.KINDS, *processes.KINDS, *tries.KINDS]
+KINDS = [carts, stock, notes, lists, *forks.KINDS, *limited.KINDS, *payments.KINDS, *processes.KINDS, *replays.KINDS, *tries.KINDS]
 
 
 @unregistered.on(Note)

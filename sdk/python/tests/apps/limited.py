@@ -105,8 +105,7 @@ def nested(job: Job[int]) -> None:
 
     runs[job.key].append("attempt")
     # The job has one attempt, and stops making its mistake in the third.
-    if len(runs[job.key]) < 3:
-        job.step("outer", outer)
+    job.step("outer", outer if len(runs[job.key]) < 3 else lambda _: None)
     job.set_result(runs[job.key])
 
 
