@@ -161,11 +161,8 @@ def versions(price_in_cents: Callable[[str], int], check_fraud: Callable[[str, i
 
 
 async def payout(job: AsyncJob[Account], pay: Callable[[str, int], None]) -> None:
-    def take(account: Account) -> int:
-        cents, account.cents = account.cents, 0
-        return cents
-
-    cents = await job.update_once("take", take, int)
+    account = await job.get()
+    cents, account.cents = account.cents, 0
     await job.sleep("notice", 3600)
     await job.step("pay", lambda id: pay(id, cents))
 
