@@ -443,7 +443,7 @@ export class Attempt {
         : current.run(action));
       const updates = session.updatesOf(current.transaction);
       if (updates) await updates;
-      session.checkCopies(current.transaction);
+      session.checkLosses(current.transaction);
       return result;
     } finally {
       this.#actions--;

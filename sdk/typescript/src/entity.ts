@@ -306,17 +306,19 @@ export class Entity<T = unknown> {
    * Sends a job a signal with this transaction, for its `waitFor(name)`. One that comes before the wait is kept.
    *
    * Returns `false`, and sends nothing, if the wait has timed out or has a signal already, or if the job has ended or failed for good.
+   * If nothing has awaited that `false`, the commit fails.
+   *
    * `true` does not promise that the job reads it: see {@link Kind.onUnread}.
    */
   signalJob<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
-    const sent = this.#session.writeNow('PUT', `/jobs/${checkName(job)}/signals/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
-    return reportIfIgnored(sent.then(({ status }) => status === 204));
+    const path = `/jobs/${checkName(job)}/signals/${checkNewName(name)}${this.#ifUnread()}`;
+    return this.#session.offer('PUT', path, checked(codec).encode(value), `the job "${job}" has not accepted the signal "${name}"`);
   }
 
-  /** Sends a job one of the values that it takes in order, with `nextEvent(name)`. Returns `false` if it has ended or failed for good. */
+  /** Sends a job one of the values that it takes in order, with `nextEvent(name)`. Returns `false`, like `signalJob`, if it has ended or failed for good. */
   sendEvent<S>(job: string, name: string, value: S, codec: Codec<S> = json): Promise<boolean> {
-    const sent = this.#session.writeNow('POST', `/jobs/${checkName(job)}/events/${checkNewName(name)}${this.#ifUnread()}`, checked(codec).encode(value));
-    return reportIfIgnored(sent.then(({ status }) => status === 204));
+    const path = `/jobs/${checkName(job)}/events/${checkNewName(name)}${this.#ifUnread()}`;
+    return this.#session.offer('POST', path, checked(codec).encode(value), `the job "${job}" has not accepted the event "${name}"`);
   }
 
   /** The query that tells the proxy what to do with a signal that its job does not read. */

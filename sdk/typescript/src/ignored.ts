@@ -42,7 +42,7 @@ export class Rejections {
   }
 }
 
-const isObserved = (promise: Promise<unknown>) => (promise instanceof Watched ? promise.isAwaited : handledLate.has(promise));
+export const isObserved = (promise: Promise<unknown>) => (promise instanceof Watched ? promise.isAwaited : handledLate.has(promise));
 const logUnlessAwaited = (promise: Promise<unknown>, error: unknown) => void setImmediate(() => isObserved(promise) || console.error(error));
 
 /** The same promise, but if the caller ignores it, its failure fails the calling job or try. Anywhere else it is logged. */

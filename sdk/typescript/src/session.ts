@@ -3,7 +3,8 @@ import { running } from './calls.js';
 import { Controller } from './cancellation.js';
 import type { Codec } from './codecs.js';
 import { Copies } from './copies.js';
-import { isStopped, PlatformError } from './error.js';
+import { FunkError, isStopped, PlatformError } from './error.js';
+import { isObserved, reportIfIgnored } from './ignored.js';
 import { bodyOf, changesHeader, isSame, never, operation, request, run, sendStep, type Method, type Reply, type SendBatch, type Stored } from './protocol.js';
 import { Transaction } from './transaction.js';
 import { tryHasEnded } from './tries.js';
@@ -120,13 +121,19 @@ export class Session {
     return (await this.#lastCall?.then(() => true, () => true)) ?? false;
   }
 
-  /** Set if the caller has updates that still wait for the value. */
+  /** Set if the caller has updates or signals that still wait for the proxy. */
   updatesOf({ updates }: Transaction): Promise<unknown> | undefined {
     return updates.size > 0 ? Promise.all(updates) : undefined;
   }
 
-  checkCopies(caller: Transaction): void {
-    const loss = this.copies.findLoss(caller);
+  /** The error of a commit that would lose a change or a signal unnoticed. */
+  #findLoss(caller: Transaction): Error | undefined {
+    for (const [result, error] of caller.refusals) if (!isObserved(result)) return error;
+    return this.copies.findLoss(caller);
+  }
+
+  checkLosses(caller: Transaction): void {
+    const loss = this.#findLoss(caller);
     if (loss) throw loss;
   }
 
@@ -171,6 +178,18 @@ export class Session {
     return this.#flush();
   }
 
+  /** Sends a signal or an event, and returns whether it was accepted. If it was not, the commit fails unless something has awaited the result. */
+  offer(method: Method, path: string, body: Stored, refusal: string): Promise<boolean> {
+    const caller = this.#caller;
+    const replied = this.writeNow(method, path, body).then(({ status }) => {
+      if (status !== 204) caller.refusals.set(result, new FunkError(409, `${refusal}; await signalJob() and sendEvent(), and handle the result false`));
+      return status === 204;
+    });
+    const result = reportIfIgnored(replied);
+    caller.include(replied);
+    return result;
+  }
+
   /** The transaction for a read. If the job's own code has only read so far, it begins anew after the commit of a step, and so sees its changes. */
   #readTarget(): Transaction {
     const transaction = this.#caller;
@@ -212,12 +231,7 @@ export class Session {
   /** The same for a `change` that writes. It belongs to the transaction even if the caller does not await it. */
   update<R>(change: (value: Stored | null) => R): Promise<R> {
     const updated = this.withValue(change);
-    const { cache, updates } = this.#caller;
-    if (cache.value === undefined) {
-      const remove = () => updates.delete(updated);
-      updates.add(updated);
-      updated.then(remove, remove);
-    }
+    if (this.#caller.cache.value === undefined) this.#caller.include(updated);
     return updated;
   }
 
@@ -369,8 +383,11 @@ export class Session {
       this.checkOpen(how === 'result' ? this.own : transaction);
     }
     // A job may keep a changed copy through its steps and waits, and store it later.
-    if (how === 'commit' && last.length === 0) this.checkCopies(transaction);
-    if (how === 'rollback') this.copies.discard(transaction);
+    if (how === 'commit' && last.length === 0) this.checkLosses(transaction);
+    if (how === 'rollback') {
+      this.copies.discard(transaction);
+      transaction.refusals.clear();
+    }
     const { writes, callbacks } = transaction.end();
     this.copies.trim();
     // A wait that begins leaves its commit to the response, which then makes no call for these.
@@ -430,7 +447,7 @@ export class Session {
     if (this.#responders > 0 && own.hasSentWrites) {
       return Promise.reject(new Error('a response has begun before the handler of withEntity() has returned, so its changes are discarded'));
     }
-    const loss = this.#responders === 0 ? this.copies.findLoss(own) : undefined;
+    const loss = this.#responders === 0 ? this.#findLoss(own) : undefined;
     if (loss) {
       this.headers = {};
       // An error handler may still respond with success.

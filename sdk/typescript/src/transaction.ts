@@ -18,9 +18,11 @@ export class Transaction {
   readonly replacements = { requested: 0, applied: 0 };
   /** Replaced at each end, so that a late reply cannot fill the next one's. `null`: the key has no value. */
   cache: { value?: Stored | null } = {};
-  /** Updates that wait for the value. The transaction ends only after their writes. */
+  /** Updates that wait for the value, and signals that wait for their reply. The transaction ends only after them. */
   readonly updates = new Set<Promise<unknown>>();
   readonly afterCommit: (() => unknown)[] = [];
+  /** The results of the signals that were not accepted, each with the error of a commit that ignores it. */
+  readonly refusals = new Map<Promise<boolean>, Error>();
   /** The error of a call. Later calls share it, until a rollback. */
   failure: { error: unknown } | undefined;
   /** Whether its try has ended. */
@@ -42,6 +44,13 @@ export class Transaction {
   /** Whether a commit would have nothing to do. */
   get isEmpty(): boolean {
     return !this.isLocked && !this.hasChanges && this.afterCommit.length === 0;
+  }
+
+  /** Keeps the transaction from ending before this promise. */
+  include(update: Promise<unknown>): void {
+    const remove = () => this.updates.delete(update);
+    this.updates.add(update);
+    update.then(remove, remove);
   }
 
   push(operations: string[]): void {

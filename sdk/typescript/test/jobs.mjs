@@ -2,7 +2,7 @@
 import express from 'express';
 import { attach, JobFailed } from 'funk-cluster';
 import { queues } from './limited.mjs';
-import { reverting, seats, sellers } from './once.mjs';
+import { pay, reverting, seats, sellers } from './once.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
 import { parcels } from './unobserved.mjs';
@@ -10,6 +10,7 @@ import { parcels } from './unobserved.mjs';
 const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, queues, sales, chats];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
+app.post('/pay', pay);
 app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));
 for (const kind of kinds) {
   app.post(`/${kind.name}/:key`, kind.nodeHandler('key', async (entity, request, response) => {

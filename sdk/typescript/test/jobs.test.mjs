@@ -261,6 +261,16 @@ async function leaveUnread(kind) {
   return entity;
 }
 
+test('a refused signal fails its transaction, unless something has awaited the result', async () => {
+  const seat = create('seat');
+  const pay = (how) => client.post('/pay', [seat.key, how]);
+  for (const how of ['end', 'commit', 'event']) await assert.rejects(pay(how), { status: 409, message: /"book" has not accepted the \w+ "paid"/ });
+  for (const how of ['end', 'step']) assert.match((await seat.run(`pay:${how}`)).failed, /has not accepted/);
+  assert.deepEqual([await pay('rollback'), await seat.notes(), await pay('later'), await seat.notes()], [null, [], false, ['paid']]);
+  await seat.start('book');
+  assert.deepEqual([await pay('end'), await seat.result('book')], [null, null]);
+});
+
 test('unread signals are handed back', async () => {
   const entity = await leaveUnread('guarded');
   assert.deepEqual((await entity.notes(2)).sort(), ['deaf item 1', 'deaf other 2']);

@@ -75,14 +75,13 @@ export async function callsAndMessages(order: Entity<Order>) {
   return left;
 }
 
-export async function steps(warehouse: Warehouse, order: Entity<Order>, paid: boolean) {
+export async function steps(warehouse: Warehouse, order: Entity<Order>) {
   orders.job('fulfil', async (job) => {
     const hold = await job.step('reserve', warehouse.reserve);
     if (await job.waitFor('payment', { after: 3600 })) await job.step('ship', (id) => warehouse.ship(id, hold));
     else await job.step('release', (id) => warehouse.release(id, hold));
   });
   order.startJob('fulfil');
-  await order.signalJob('fulfil', 'payment', paid);
 }
 
 declare class RateLimited extends Error {

@@ -54,6 +54,21 @@ for (const kind of [sellers, reverting]) {
   });
 }
 
+/** Its handler does not await its signal, except with `later`. */
+const Pay = message('Pay');
+seats.on(Pay, (seat, how) => {
+  note(seat, 'paid');
+  const isAccepted = how === 'event' ? seat.sendEvent('book', 'paid', true) : seat.signalJob('book', 'paid', true);
+  if (how === 'commit') return seat.commit();
+  if (how === 'rollback') return seat.rollback();
+  if (how === 'later') return seat.get().then(() => isAccepted);
+});
+seats.job('pay', async (job, how) => {
+  const pay = () => void job.signalJob('book', 'paid', true);
+  await (how === 'step' ? job.step('pay', pay) : pay());
+});
+export const pay = async ({ body: [key, how] }, response) => response.json((await seats.call(key, Pay(how))) ?? null);
+
 seats.job('book', async (job) => {
   await job.step('reserve', () => note(job, 'reserved'));
   await job.waitFor('paid');
