@@ -1,19 +1,19 @@
 // One attempt of a job: its steps and waits, which may run at once, and how it ends (docs/building/steps.md).
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
-import type { Contest } from './contest.js';
 import { Due, WAIT } from './due.js';
 import { FunkError, isStopped } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
 import { catchRejectionsOfJobs, Rejections, reportIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
-import { bodyOf, checkName, isValidName, never, operation, request, run, type Reply, type Stored } from './protocol.js';
+import { bodyOf, checkName, escape, isValidName, never, operation, request, run, type Reply, type Stored } from './protocol.js';
 import { Replay } from './replay.js';
 import { decodeResult, encodeResult, type Reading } from './results.js';
-import { CONFLICT, type Session } from './session.js';
-import { loadError, storeError, type Failure } from './stored-errors.js';
+import { CONFLICT, LOST, type Session } from './session.js';
+import { loadError, storeError } from './stored-errors.js';
 import type { Transaction } from './transaction.js';
-import { enclosingTry, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
+import { enclosingTry, raceIsOver, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
+import { Turns, type Order } from './turns.js';
 
 const [STORED, BEGUN, FAILED, PENDING] = [200, 201, 203, 205];
 /** The reply to a result that permits the next step. */
@@ -49,7 +49,8 @@ export interface Setup {
 interface Call {
   caller: Try | undefined;
   cancel: AbortSignal | undefined;
-  /** The turn that the step holds, if it is an `updateOnce`. */
+  order: Order;
+  /** Set if the step is an `updateOnce`. It resolves at the end of the try. */
   update: Promise<void> | undefined;
   /** Whether the step has not asked the proxy yet. */
   isFirst: boolean;
@@ -60,11 +61,11 @@ interface RaceRequest {
   body?: string;
   /** Called if the race is pending. Its result says when to ask again at once. */
   start?: () => () => boolean;
-  contest?: Contest;
 }
 
 /** The error that a step throws. */
-interface Raised extends Failure {
+interface Raised {
+  error: unknown;
   /** What the action has thrown. The job gets a copy. */
   original?: unknown;
 }
@@ -87,10 +88,9 @@ export class Attempt {
   #update: Promise<void> | undefined;
   /** The last error of each step, the newest last. */
   readonly #raised = new Map<string, Raised>();
-  /** The errors that are about to be thrown. */
-  readonly #throwing = new Set<Failure>();
   readonly #rejections = new Rejections();
   readonly #replay = new Replay();
+  readonly #turns = new Turns(() => this.session.awaitCalls());
   readonly #due: Due;
   /** Set while steps may begin without a mark. */
   #permits: Permits | undefined;
@@ -125,6 +125,11 @@ export class Attempt {
   noteCommit(): void {
     this.#permits?.drop();
     this.#notify();
+  }
+
+  /** Makes the next step send its request, with which the owner records the job's reads. */
+  dropPermit(): void {
+    this.#permits?.drop();
   }
 
   /** The transaction in which a step or a wait of this caller asks. It may outlast the caller's try. */
@@ -169,6 +174,7 @@ export class Attempt {
   /** Ends the attempt, once its running steps have ended. */
   fail(error: unknown): void {
     this.#failure ??= { error };
+    this.#turns.release();
     this.#notify();
   }
 
@@ -208,14 +214,31 @@ export class Attempt {
     return reportIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
   }
 
+  /** Runs a step, a wait or a race of the job, and holds its outcome back until its turn. */
+  inOrder<R>(work: (order: Order) => Promise<R>): Promise<R> {
+    const order: Order = { seen: this.#turns.seen };
+    const outcome: Promise<R> = this.track(async () => {
+      try {
+        return await work(order);
+      } catch (error) {
+        this.#turns.noteError(order.turn, outcome);
+        throw error;
+      } finally {
+        await this.#turns.take(order.turn);
+        if (order.turn !== undefined) this.session.noteOutcome();
+      }
+    });
+    return outcome;
+  }
+
   /** Commits or rolls back. If that ends the attempt, the job's own code does not continue. */
   end(how: 'commit' | 'rollback'): Promise<void> {
-    const ended = this.inTurn(() => this.session.end(how));
+    const ended = this.#outsideUpdate(() => this.session.end(how));
     return reportIfIgnored(this.caller ? ended : ended.catch((error) => (isStopped(error) ? never() : Promise.reject(error))));
   }
 
   /** Runs what ends a transaction, but not in the middle of an `updateOnce`. */
-  async inTurn<R>(work: () => Promise<R>): Promise<R> {
+  async #outsideUpdate<R>(work: () => Promise<R>): Promise<R> {
     if (this.#update && this.#update === enclosingTry(this.session)?.update) {
       // The change may catch this error, and must not be committed then.
       void this.session.abort();
@@ -225,9 +248,9 @@ export class Attempt {
     return work();
   }
 
-  /** Sends a request that commits, unless `cancel` has aborted by its turn. With `update` the caller has the turn already. */
+  /** Sends a request that commits, unless `cancel` aborts while it waits for an `updateOnce`. With `update` the caller is that one. */
   #send<R>(request: () => Promise<R>, cancel?: AbortSignal, update?: Promise<void>): Promise<R> {
-    if (this.#update && !update) return this.inTurn(() => this.#send(request, cancel));
+    if (this.#update && !update) return this.#outsideUpdate(() => this.#send(request, cancel));
     return cancel?.aborted ? Promise.reject(cancel.reason) : this.orAbort(request);
   }
 
@@ -254,17 +277,11 @@ export class Attempt {
   }
 
   /** Returns when a pending operation should ask again, or `cancel` has aborted. Ends the attempt if all are pending. */
-  async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean, contest?: Contest): Promise<void> {
+  async #idle(name: string, caller: Try | undefined, cancel: AbortSignal | undefined, isDecided?: () => boolean): Promise<void> {
     const { session } = this;
     // Asking would commit the handler's last changes.
     const mustWait = () => session.own.isLocked && this.#holdsChanges(caller);
-    const canContinue = () => {
-      if (this.#failure || cancel?.aborted) return true;
-      if (!mustWait()) return this.#due.has(name) || !!isDecided?.();
-      // The steps of a race must not wait for a request that it cannot send.
-      contest?.release();
-      return false;
-    };
+    const canContinue = () => !!this.#failure || !!cancel?.aborted || (!mustWait() && (this.#due.has(name) || !!isDecided?.()));
     const ignoreCancel = cancel && whenAborted(cancel, () => this.#notify());
     this.#pending.set(name, canContinue);
     this.#notify();
@@ -291,20 +308,8 @@ export class Attempt {
     return !this.#failure && !this.#update && this.session.isSettled;
   }
 
-  /** The stored result of a step, if that takes no request. */
-  replayed<R>(name: string, how: Reading<R>): Promise<R> | undefined {
-    const stored = this.#replay.result(name);
-    if (!stored || !this.#canReplay()) return undefined;
-    this.#replay.noteEnded('steps', name);
-    try {
-      return Promise.resolve(decodeResult(name, bodyOf(stored), how, this.setup.version));
-    } catch {
-      // This ends the attempt.
-      return this.track(() => this.decodeResult(name, bodyOf(stored), how));
-    }
-  }
-
-  async step<R>(plan: StepPlan<R>): Promise<R> {
+  /** A step of a race has no `order` of its own. */
+  async step<R>(plan: StepPlan<R>, order: Order = { seen: 0 }): Promise<R> {
     if (plan.limit) this.#checkMayQueue(plan.name);
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
     const misuse = this.#replay.misuse('steps', plan.name);
@@ -315,7 +320,9 @@ export class Attempt {
       const stored = this.#transactionOf(this.caller).isEmpty ? this.#replay.result(plan.name) : undefined;
       while (stored && (await this.session.awaitCalls()));
       // The changes since the call must not go along with a stored step, because the owner would discard them (rule W23).
-      const result = await (stored && !this.#failure ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan) : this.#runTries(plan));
+      const isReplayed = stored && !this.#failure;
+      if (isReplayed) order.turn = stored.turn;
+      const result = await (isReplayed ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan, order) : this.#runTries(plan, order));
       this.#replay.noteEnded('steps', plan.name);
       return result;
     } finally {
@@ -333,12 +340,13 @@ export class Attempt {
   }
 
   /** Runs the tries of a step that has a limit. */
-  async #runQueued<R>(plan: StepPlan<R>): Promise<R> {
+  async #runQueued<R>(plan: StepPlan<R>, order: Order): Promise<R> {
     this.#limited++;
     try {
-      return await this.#runTries(plan);
+      return await this.#runTries(plan, order);
     } catch (error) {
-      if (error === ENDED || plan.lost?.aborted) await this.#leaveLimit(plan.name);
+      // Other steps may keep the attempt running for long, before its end would free the place. If this fails, so does the next request.
+      if (error === ENDED && !this.session.controller.isAborted && isValidName(plan.name)) await this.session.leaveLimit(this.path('steps', plan.name)).catch(() => {});
       throw error;
     } finally {
       clearTimeout(this.#lingering);
@@ -350,29 +358,25 @@ export class Attempt {
     }
   }
 
-  /** The step has no outcome. Other steps may keep the attempt running for long, before its end would free the place. */
-  async #leaveLimit(name: string): Promise<void> {
-    const { session } = this;
-    // If this fails, so does the attempt's next request.
-    if (!session.controller.isAborted && isValidName(name)) await session.leaveLimit(this.path('steps', name)).catch(() => {});
-  }
-
-  async #runTries<R>(plan: StepPlan<R>): Promise<R> {
+  async #runTries<R>(plan: StepPlan<R>, order: Order): Promise<R> {
     const caller = this.caller;
-    const cancel = plan.lost ?? caller?.cancelled;
+    const cancel = plan.race?.lost ?? caller?.cancelled;
     for (let isFirst = true; ; isFirst = false) {
       if (!isFirst && this.#failure && !caller) throw ENDED;
-      const runTry = (update?: Promise<void>) => this.#runTry(plan, { caller, cancel, update, isFirst });
-      const outcome = await (plan.isUpdate ? this.#holdingTurn(runTry) : runTry());
+      const runTry = (update?: Promise<void>) => this.#runTry(plan, { caller, cancel, order, update, isFirst });
+      const outcome = await (plan.isUpdate ? this.#asUpdate(runTry) : runTry());
+      if (outcome === 'lost') throw raceIsOver();
       if (outcome === 'pending') await this.#idle(plan.name, caller, cancel);
-      else if (outcome === 'retried') continue;
-      else if ('result' in outcome) return outcome.result;
-      else throw await this.#raise(plan.name, outcome);
+      if (typeof outcome === 'string') continue;
+      if ('result' in outcome) return outcome.result;
+      this.#raised.delete(plan.name);
+      this.#raised.set(plan.name, outcome);
+      throw outcome.error;
     }
   }
 
-  #holdingTurn<R>(work: (update: Promise<void>) => Promise<R>): Promise<R> {
-    return this.inTurn(async () => {
+  #asUpdate<R>(work: (update: Promise<void>) => Promise<R>): Promise<R> {
+    return this.#outsideUpdate(async () => {
       if (this.#failure) throw ENDED;
       let release = () => {};
       this.#update = new Promise((resolve) => (release = resolve));
@@ -386,16 +390,19 @@ export class Attempt {
   }
 
   /** Asks the proxy for a step's outcome, and runs its action if it has none. */
-  async #runTry<R>(plan: StepPlan<R>, { caller, cancel, update, isFirst }: Call): Promise<{ result: R } | Raised | 'pending' | 'retried'> {
+  async #runTry<R>(plan: StepPlan<R>, call: Call): Promise<{ result: R } | Raised | 'pending' | 'retried' | 'lost'> {
     const { session, setup } = this;
-    const { name, limit } = plan;
-    const query = `?errors=true&tries=true${limit ? `&${limit}` : ''}`;
+    const { name, limit, race } = plan;
+    const { caller, cancel, order, update, isFirst } = call;
+    const query = `?errors=true&tries=true&${race ? `race=${escape(race.name)}` : `seen=${order.seen}`}${limit ? `&${limit}` : ''}`;
     const begin = () => session[isFirst && !this.#holdsChanges(caller) ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
     this.#due.forget(name);
-    const begun = await (this.#beginWithPermit(plan) ?? this.#send(begin, cancel, update));
+    const begun = await (this.#beginWithPermit(plan, order) ?? this.#send(begin, cancel, update));
+    order.turn = begun.turn;
     if (begun.status === PENDING) return 'pending';
+    if (begun.status === LOST) return 'lost';
     if (begun.status === STORED) return { result: await this.decodeResult(name, bodyOf(begun), plan) };
-    if (begun.status === FAILED) return this.decode(bodyOf(begun), { decode: loadError });
+    if (begun.status === FAILED) return { error: await this.decode(bodyOf(begun), { decode: loadError }) };
     const current = new Try(session, String(bodyOf(begun)), caller, update);
     try {
       const result = await this.#act(current, plan, cancel);
@@ -403,23 +410,25 @@ export class Attempt {
       const stored = this.encode(name, result, plan.codec, setup.version);
       current.hasResult = true;
       const path = `/steps/${name}${this.#permits ? '?next=true' : ''}`;
-      const finish = () => session.finishTry(current.transaction, path, stored, !this.#failure && !this.#hasReturned);
-      const send = () => this.#send(finish, cancel, update);
-      const reply = await (plan.contest?.report(send, ({ status }) => status !== CONFLICT) ?? send());
+      const reply = await this.#send(() => session.finishTry(current.transaction, path, stored, !race && !this.#failure && !this.#hasReturned), cancel, update);
+      order.turn = reply.turn;
+      current.hasResult = reply.status !== LOST;
+      if (reply.status === LOST) return 'lost';
       if (reply.status === PERMITTED && this.#open === 1) this.#permits?.grant(String(bodyOf(reply)));
       if (reply.status !== CONFLICT) return { result };
       throw new StepConflict(`the step "${name}" cannot store its changes, because what it has read is outdated; in steps that run in parallel or for long, change the entity with updateOnce()`);
     } catch (error) {
       current.hasResult = false;
       current.transaction.isClosed = true;
-      return await this.#report(current, plan, error, cancel).finally(() => this.#discard(current));
+      return await this.#report(current, plan, error, call).finally(() => this.#discard(current));
     }
   }
 
   /** The reply that the proxy would give to the beginning of a step, if a permit proves that. */
-  #beginWithPermit<R>({ name, policy, timeout, retry, limit, isUpdate }: StepPlan<R>): Reply | undefined {
+  #beginWithPermit<R>({ name, policy, timeout, retry, limit, isUpdate }: StepPlan<R>, { seen }: Order): Reply | undefined {
     const id = this.#permits?.take(name);
-    if (id === undefined || policy || timeout || retry || limit || isUpdate) return undefined;
+    // Only a request can tell the owner that the job acts on an error.
+    if (id === undefined || seen > 0 || policy || timeout || retry || limit || isUpdate) return undefined;
     // A step in a race or inside another is never the only open operation.
     if (this.#open > 1 || !this.#canReplay() || this.#replay.result(name)) return undefined;
     return isValidName(name) ? { status: BEGUN, text: `${id} 1` } : undefined;
@@ -461,53 +470,38 @@ export class Attempt {
   }
 
   /** Reports the error of a try. Returns what the job is to get. */
-  async #report<R>(failed: Try, plan: StepPlan<R>, error: unknown, cancel: AbortSignal | undefined): Promise<Raised | 'retried'> {
+  async #report<R>(failed: Try, plan: StepPlan<R>, error: unknown, { cancel, order }: Call): Promise<Raised | 'retried' | 'lost'> {
     const { session } = this;
-    const at = performance.timeOrigin + performance.now();
     cancel?.throwIfAborted();
     // A failed use of the entity is no error of the action, and the rollback would hide it.
     await this.orAbort(() => session.checkCalls(failed.transaction));
     // The job must not take a cancellation for a failure of the outside service.
     if (causes(error).has(ENDED) || session.controller.isAborted || isExcused(error)) this.abort(error);
-    this.#replay.stop();
-    // Only the proxy now knows which steps have results.
+    // The owner stores the error with the request for the next step.
     this.#permits = undefined;
     const [parameters, body] = await this.orAbort(() => [
       retryParameters(plan, error, failed.number),
-      error === NOT_YET ? '' : storeError({ error, at }),
+      error === NOT_YET ? '' : storeError(error),
     ] as const);
     const path = `/steps/${plan.name}/error${parameters && `?${parameters}`}`;
-    const send = () => this.#send(() => session.failTry(failed.transaction, path, body), cancel, failed.update);
-    const { status } = await (plan.contest?.report(send, (reply) => reply.status !== PENDING) ?? send());
+    const { status, turn } = await this.#send(() => session.failTry(failed.transaction, path, body), cancel, failed.update);
+    order.turn = turn;
     if (status === PENDING) return 'retried';
-    return this.orAbort(() => ({ ...loadError(body, error), original: error }));
+    if (status === LOST) return 'lost';
+    return this.orAbort(() => ({ error: loadError(body, error), original: error }));
   }
 
-  /** Holds an error back until other branches have got their stored results, and their earlier errors. */
-  async #raise(step: string, failure: Raised): Promise<unknown> {
-    this.#throwing.add(failure);
-    do await nextTurn();
-    while ((await this.session.awaitCalls()) || [...this.#throwing].some(({ at }) => at < failure.at));
-    // Only after this error has reached its handler.
-    setImmediate(() => this.#throwing.delete(failure));
-    this.#raised.delete(step);
-    this.#raised.set(step, failure);
-    return failure.error;
-  }
-
-  async wait(resource: string, name: string, time: () => string | undefined, { body, start, contest }: RaceRequest = {}): Promise<Reply> {
+  async wait(resource: string, name: string, time: () => string | undefined, order: Order, { body, start }: RaceRequest = {}): Promise<Reply> {
     const { session } = this;
     const caller = this.caller;
     const cancel = caller?.cancelled;
-    const path = this.#beginWait(resource, name, time);
+    const path = `${this.#beginWait(resource, name, time)}&seen=${order.seen}`;
     let reply = (this.#canReplay() && this.#replay.wait(resource, name)) || undefined;
     try {
       this.#due.forget(WAIT);
       reply ??= await this.#send(() => session[this.#holdsChanges(caller) ? 'askAgain' : 'wait'](this.#transactionOf(caller), path, body), cancel);
       for (let isDecided; reply.status === PENDING; ) {
-        contest?.release();
-        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()), contest);
-        contest?.hold();
+        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()));
         this.#due.forget(WAIT);
         reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);
       }
@@ -518,6 +512,7 @@ export class Attempt {
       this.#wait = undefined;
     }
     this.#replay.noteEnded(resource, name);
+    order.turn = reply.turn;
     return reply;
   }
 
@@ -588,7 +583,7 @@ export class Attempt {
   async #reportFailure(error: unknown, mayGiveUp: boolean): Promise<void> {
     const { session } = this;
     const { signal } = session.controller;
-    await this.inTurn(async () => {
+    await this.#outsideUpdate(async () => {
       if (session.own.hasChanges) await session.end('rollback', session.own);
     }).catch(() => {});
     await this.#until(() => this.#open === 0 || session.isSuspended || signal.aborted);

@@ -2,7 +2,6 @@
 import { NOT_YET, type Attempt } from './attempt.js';
 import { askOutcome, resultOf, type Outcome } from './calls.js';
 import { json, type Codec } from './codecs.js';
-import { Contest } from './contest.js';
 import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
 import { excuse, JobFailed } from './failures.js';
@@ -12,7 +11,7 @@ import type { Limit } from './limits.js';
 import { bodyOf, type Body, type Stored } from './protocol.js';
 import { resultJson, type Reading } from './results.js';
 import type { Session } from './session.js';
-import { enclosingTry, whenAborted, type StepPlan } from './tries.js';
+import { enclosingTry, raceIsOver, whenAborted, type StepPlan } from './tries.js';
 
 /** How a job asks for the end of another: for a second each time, at growing intervals. */
 const POLL_SECONDS = 1;
@@ -123,17 +122,14 @@ export class Job<T = unknown> extends Entity<T> {
    * Runs `action` and stores its result, unless an earlier attempt has stored one. Then it returns that.
    *
    * An action that fails or is cut off runs again, with the same `id`. Pass that to the outside service as an idempotency key.
-   * If the job catches its error and continues, later attempts get that error, and do not run the action.
+   * If the job catches its error and continues, later attempts get that error, and do not run the action. Throwing it after that fails the job for good.
    *
    * Each try is a transaction: its changes of the entity are committed with its result, and are discarded on any other outcome.
    * The result is JSON or nothing, unless `options` has another codec.
    */
   step<R>(name: string, action: (id: string) => R | Promise<R>, options?: Codec<NoInfer<R>> | StepOptions<NoInfer<R>>): Promise<R>;
   step<R>(name: string, action: StepPlan<R>['action'], options: Codec<R> | StepOptions<R> = {}): Promise<R> {
-    const replayed = this.#attempt.replayed(name, readingOf(options));
-    if (replayed) return replayed;
-    const plan = planOf(name, action, 'encode' in options ? { codec: options } : options);
-    return this.#attempt.track(() => this.#attempt.step(plan));
+    return this.#step(planOf(name, action, 'encode' in options ? { codec: options } : options));
   }
 
   /**
@@ -142,8 +138,7 @@ export class Job<T = unknown> extends Entity<T> {
    * Parallel updates take turns, so they do not conflict. `change` cannot contain a step, a wait or `commit`.
    */
   updateOnce<R>(name: string, change: (entity: Entity<T>) => R | Promise<R>, options: Codec<NoInfer<R>> | ResultOptions<NoInfer<R>> = {}): Promise<R> {
-    const how = readingOf(options);
-    return this.#attempt.replayed(name, how) ?? this.#attempt.track(() => this.#attempt.step({ ...how, name, action: () => change(this), isUpdate: true }));
+    return this.#step({ ...readingOf(options), name, action: () => change(this), isUpdate: true });
   }
 
   /** The stored result of a step, or `undefined`. It runs nothing, and locks the key like any read. */
@@ -204,31 +199,35 @@ export class Job<T = unknown> extends Entity<T> {
       return [step, planOf(step, action, options, codec)];
     }));
     const sources = [...signals.map((signal) => ({ signal })), ...events.map((event) => ({ event })), ...Object.keys(steps).map((step) => ({ step }))];
-    const contest = new Contest();
-    const started = new Map<string, Promise<V>>();
+    const started = new Map<string, { controller: AbortController; outcome: Promise<V> }>();
     let hasEnded = false;
-    function run(step: string): Promise<V> {
-      const plan = plans.get(step) ?? attempt.abort(excuse(new TypeError(`the step "${step}" has won the race "${name}", which no longer has it`)));
-      const ended = started.get(step) ?? attempt.step({ ...plan, contest, lost: contest.signalOf(step) }).finally(() => (hasEnded = true));
-      started.set(step, ended);
-      return ended;
+    function run(plan: StepPlan<V>): Promise<V> {
+      const controller = new AbortController();
+      const outcome = attempt.step({ ...plan, race: { name, lost: controller.signal } }).finally(() => (hasEnded = true));
+      started.set(plan.name, { controller, outcome });
+      return outcome;
     }
     function start() {
-      for (const step of plans.keys()) attempt.track(() => run(step)).catch(() => {});
+      for (const plan of plans.values()) attempt.track(() => run(plan)).catch(() => {});
       return () => hasEnded;
     }
-    return attempt.track(async () => {
+    function stop(reason?: unknown, winner?: string) {
+      for (const [step, { controller }] of started) if (step !== winner) controller.abort(reason ?? raceIsOver());
+    }
+    return attempt.inOrder(async (order) => {
       const { signal } = attempt;
-      const ignoreSignal = whenAborted(signal, () => contest.end(undefined, signal.reason));
+      const ignoreSignal = whenAborted(signal, () => stop(signal.reason));
       try {
-        const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), { body: JSON.stringify(sources), start, contest });
+        const reply = await attempt.wait('races', name, () => (timeout === undefined ? undefined : time(timeout)), order, { body: JSON.stringify(sources), start });
         if (reply.status !== 200) return undefined;
         const winner = json.decode<Body & { type: string; name: string }>(bodyOf(reply));
-        contest.end(winner.type === 'step' ? winner.name : undefined);
-        return { name: winner.name, value: await (winner.type === 'step' ? run(winner.name) : attempt.decode(bodyOf(winner), codec)) };
+        stop(undefined, winner.type === 'step' ? winner.name : undefined);
+        if (winner.type !== 'step') return { name: winner.name, value: await attempt.decode(bodyOf(winner), codec) };
+        const plan = plans.get(winner.name) ?? attempt.abort(excuse(new TypeError(`the step "${winner.name}" has won the race "${name}", which no longer has it`)));
+        return { name: winner.name, value: await (started.get(winner.name)?.outcome ?? attempt.step(plan)) };
       } finally {
         ignoreSignal();
-        contest.end();
+        stop();
       }
     });
   }
@@ -256,7 +255,7 @@ export class Job<T = unknown> extends Entity<T> {
       return outcome;
     };
     const plan = { ...planOf(name, ask, POLL_POLICY), isFinal: (error: unknown) => error instanceof JobFailed };
-    const stored = resultOf(await (this.#attempt.replayed(name, plan) ?? this.#attempt.track(() => this.#attempt.step(plan))));
+    const stored = resultOf(await this.#step(plan));
     return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }
 
@@ -270,13 +269,17 @@ export class Job<T = unknown> extends Entity<T> {
     return this.#attempt.end('rollback');
   }
 
+  #step<R>(plan: StepPlan<R>): Promise<R> {
+    return this.#attempt.inOrder((order) => this.#attempt.step(plan, order));
+  }
+
   #read(step: string, rest: string): Promise<Stored | null> {
     return this.#attempt.orAbort(() => this.#session.read(this.#attempt.path('steps', step) + rest));
   }
 
   #wait<S>(resource: string, name: string, when: () => string | undefined, codec: Codec<S>): Promise<S | undefined> {
-    return this.#attempt.track(async () => {
-      const reply = await this.#attempt.wait(resource, name, when);
+    return this.#attempt.inOrder(async (order) => {
+      const reply = await this.#attempt.wait(resource, name, when, order);
       return reply.status === 200 ? this.#attempt.decode(bodyOf(reply), codec) : undefined;
     });
   }

@@ -13,7 +13,8 @@ const MAX_HEADER_BYTES = 4000;
 export type Method = 'GET' | 'PUT' | 'POST' | 'DELETE';
 export type Stored = string | Uint8Array;
 export type Body = { text?: string; base64?: string };
-export type Reply = Body & { status: number };
+/** `turn` numbers the outcomes of a job's steps and waits. */
+export type Reply = Body & { status: number; turn?: number | undefined };
 
 // An agent of our own, because the global one may lead to HTTP_PROXY. It has no limit on sockets: calls that wait for a lock must
 // not block the lock's holder.

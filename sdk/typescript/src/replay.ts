@@ -1,29 +1,25 @@
 // The outcomes of a job's earlier attempts, which spare it a request for each stored step and wait.
-import { request, type Body, type Reply } from './protocol.js';
+import { request, type Reply } from './protocol.js';
 
 type Pairs = [item: string, value: string][];
+type Outcome = Omit<Reply, 'status'>;
 
 export class Replay {
-  readonly #rows = new Map<string, Body>();
+  readonly #rows = new Map<string, Outcome>();
   /** The proxy does not learn what is replayed, so it can neither reject a second use of a name, nor count the events. */
   readonly #used = new Set<string>();
   readonly #eventCounts = new Map<string, number>();
 
   async load(url: string): Promise<void> {
     for (let hasMore = true; hasMore; ) {
-      const page = JSON.parse((await request('POST', `${url}/replay`)).text) as { text: Pairs; base64: Pairs; more: boolean };
-      for (const [item, text] of page.text) this.#rows.set(item, { text });
-      for (const [item, base64] of page.base64) this.#rows.set(item, { base64 });
+      const page = JSON.parse((await request('POST', `${url}/replay`)).text) as { text: Pairs; base64: Pairs; turns?: Record<string, number>; more: boolean };
+      for (const [item, text] of page.text) this.#rows.set(item, { text, turn: page.turns?.[item] });
+      for (const [item, base64] of page.base64) this.#rows.set(item, { base64, turn: page.turns?.[item] });
       hasMore = page.more;
     }
   }
 
-  /** Leaves all further outcomes to the proxy, as after an error that it must store when the job continues. */
-  stop(): void {
-    this.#rows.clear();
-  }
-
-  result(step: string): Body | undefined {
+  result(step: string): Outcome | undefined {
     return this.#used.has(step) ? undefined : this.#rows.get(`step/${step}`);
   }
 
@@ -33,7 +29,8 @@ export class Replay {
     const [source, wait] = resource === 'events' ? ['event', `${name} ${this.eventCount(name)}`] : ['signal', name];
     const value = resource === 'sleeps' ? undefined : this.#rows.get(`${source}/${wait}`);
     if (value) return { status: 200, ...value };
-    return this.#rows.has(`wait/${wait}`) ? { status: 204 } : undefined;
+    const timeout = this.#rows.get(`wait/${wait}`);
+    return timeout && { status: 204, turn: timeout.turn };
   }
 
   eventCount(name: string): number {

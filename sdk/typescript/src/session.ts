@@ -13,6 +13,8 @@ const COMMIT = operation('POST', '/commit');
 const ROLLBACK = operation('POST', '/rollback');
 /** The reply to the result of a try whose reads are outdated. */
 export const CONFLICT = 203;
+/** The reply to a step that has lost its race. Its changes are discarded. */
+export const LOST = 206;
 
 /** Their errors cannot undo the commit. */
 function runCallbacks(callbacks: (() => unknown)[]): void {
@@ -59,7 +61,7 @@ export class Session {
   #isMerged = false;
   /** The last call, while it is in flight. Later calls wait for it. */
   #lastCall: Promise<unknown> | undefined;
-  /** How many commits it has sent. Each takes the lock from all its transactions. */
+  /** How many commits it has sent or replayed. Each takes the lock from all its transactions. */
   #commits = 0;
   /** How many handlers have yet to return their `Response`. */
   #responders = 0;
@@ -163,8 +165,10 @@ export class Session {
   async read(path: string): Promise<Stored | null> {
     this.checkOpen();
     const get = operation('GET', path);
+    const isSnapshot = path.startsWith('/snapshot');
+    if (isSnapshot) this.attempt?.dropPermit();
     // A snapshot takes no writes along, because they would wait for the lock.
-    const reply = await (path.startsWith('/snapshot') ? this.#call(this.#caller, [get]) : this.#flush(get));
+    const reply = await (isSnapshot ? this.#call(this.#caller, [get]) : this.#flush(get));
     const stored = reply.status === 200 ? bodyOf(reply) : null;
     if (this.attempt && ['', '/snapshot'].includes(path) && (this.#caller === this.own || this.#seen !== undefined)) this.#seen = stored;
     return stored;
@@ -188,6 +192,11 @@ export class Session {
     const result = reportIfIgnored(replied);
     caller.include(replied);
     return result;
+  }
+
+  /** A replayed outcome counts as a commit, so that each attempt makes the same reads (rule W23). */
+  noteOutcome(): void {
+    this.#commits++;
   }
 
   /** The transaction for a read. If the job's own code has only read so far, it begins anew after the commit of a step, and so sees its changes. */
@@ -406,7 +415,7 @@ export class Session {
       const isPlain = last.length === 0;
       const reply = await (merged ??
         (this.submit ? this.#call(transaction, writes, this.submit) : this.#call(transaction, writes.concat(isPlain ? COMMIT : last), isPlain ? undefined : sendStep)));
-      if (!commitsFirst && !(how === 'result' && reply.status === CONFLICT)) runCallbacks(callbacks);
+      if (!commitsFirst && !(how === 'result' && [CONFLICT, LOST].includes(reply.status))) runCallbacks(callbacks);
       return reply;
     } finally {
       this.onEnd();

@@ -21,12 +21,6 @@ const SILENT_FIELD = /^(name|message|stack|cause|errors|then|toJSON|inspect|href
 /** Marks the name of a symbol from `Symbol.for`. */
 const SYMBOL = '@@';
 
-/** An error, and when it occurred. */
-export interface Failure {
-  error: unknown;
-  at: number;
-}
-
 /** An object has its fields, the names of its classes, and the names of the properties that it has lost. Releases before 0.2.0 may have left the last out. */
 type PackedObject = ['object' | 'error', Record<string, Packed>, string[], string[]?];
 /** Anything but a scalar of JSON becomes an array that begins with a tag. */
@@ -170,11 +164,11 @@ function unpack(packed: Packed): unknown {
   return copy;
 }
 
-/** A line for operators, and then JSON. */
-export function storeError({ error, at }: Failure): Uint8Array {
+/** A line for operators, and then JSON with the time and the error. */
+export function storeError(error: unknown): Uint8Array {
   const summary = error instanceof Error ? `${error.name}: ${describe(error)}` : inspect(error, { depth: 0 });
   const line = summary.slice(0, MAX_LINE_CHARACTERS).replace(/\s+/g, ' ');
-  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([at, packed])}`);
+  const encode = (packed: Packed) => Buffer.from(`${line}\n${JSON.stringify([Date.now(), packed])}`);
   const packed = pack(error, MAX_DEPTH);
   const whole = encode(packed);
   if (whole.length <= MAX_STORED_BYTES) return whole;
@@ -185,10 +179,10 @@ export function storeError({ error, at }: Failure): Uint8Array {
 }
 
 /** The copy gets the stack of `original`, for the program's log. */
-export function loadError(stored: Stored, original?: unknown): Failure {
+export function loadError(stored: Stored, original?: unknown): unknown {
   const lines = text.decode(stored);
-  const [at, packed] = JSON.parse(lines.slice(lines.indexOf('\n'))) as [number, Packed];
+  const [, packed] = JSON.parse(lines.slice(lines.indexOf('\n'))) as [number, Packed];
   const error = unpack(packed);
   if (error instanceof Error && original instanceof Error) error.stack = original.stack;
-  return { error, at };
+  return error;
 }

@@ -1,7 +1,6 @@
 // One try of a step: its action, its transaction, and its cancellation (rule W13).
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { setMaxListeners } from 'node:events';
-import type { Contest } from './contest.js';
 import { PlatformError } from './error.js';
 import { reasonToGiveUp, StepTimeout } from './failures.js';
 import { Rejections } from './ignored.js';
@@ -28,10 +27,8 @@ export interface StepPlan<R> extends Reading<R> {
   retry?: ((error: unknown, tryNumber: number) => boolean | number) | undefined;
   /** Whether it is an `updateOnce`. No other branch commits while it runs. */
   isUpdate?: boolean;
-  /** Aborts when the step has lost its race. Its changes and its outcome are then dropped. */
-  lost?: AbortSignal;
-  /** Its race, if it has one. */
-  contest?: Contest;
+  /** The race in which it competes, and a signal that aborts when it has lost. */
+  race?: { name: string; lost: AbortSignal };
   /** Whether its policy does not apply to an error. */
   isFinal?: (error: unknown) => boolean;
 }
@@ -45,6 +42,8 @@ export function enclosingTry(session: Session): Try | undefined {
 }
 
 export const tryHasEnded = () => new PlatformError(410, 'this try of the step has ended, and can no longer use the entity; await all its work, and stop when its signal aborts');
+
+export const raceIsOver = () => new DOMException('the race is over', 'AbortError');
 
 /** Calls `listener` when the signal aborts, until the result is called. */
 export function whenAborted(signal: AbortSignal, listener: () => void): () => void {
@@ -76,7 +75,7 @@ export class Try {
     begun: string,
     /** The try whose action has called the step. */
     readonly caller: Try | undefined,
-    /** The turn that it holds, if it is an `updateOnce`. */
+    /** Set if it is an `updateOnce`. It resolves at its end. */
     readonly update: Promise<void> | undefined,
   ) {
     const [id = '', number] = begun.split(' ');
@@ -95,7 +94,7 @@ export class Try {
    *
    * `onCancel` is called if `cancel` aborts meanwhile.
    */
-  runLimited<R>({ name, action, timeout, lost }: StepPlan<R>, cancel: AbortSignal, onCancel: () => void): Promise<R> {
+  runLimited<R>({ name, action, timeout, race }: StepPlan<R>, cancel: AbortSignal, onCancel: () => void): Promise<R> {
     const controller = new AbortController();
     this.cancelled = controller.signal;
     let timer: NodeJS.Timeout | undefined;
@@ -112,7 +111,7 @@ export class Try {
         onCancel();
       });
       if (timeout !== undefined) timer = setTimeout(() => stop(new StepTimeout(`the step "${name}" has timed out after ${timeout} s`)), Math.min(timeout * 1000, MAX_TIMEOUT_MS)).unref();
-      Promise.resolve(this.run(action, lost || timeout !== undefined ? controller.signal : undefined)).then(resolve, reject);
+      Promise.resolve(this.run(action, race || timeout !== undefined ? controller.signal : undefined)).then(resolve, reject);
     });
     return ended.finally(() => {
       clearTimeout(timer);

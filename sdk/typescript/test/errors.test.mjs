@@ -8,12 +8,12 @@ import { decodeResult, encodeResult, resultJson } from '../dist/results.js';
 import { loadError, storeError } from '../dist/stored-errors.js';
 
 const ADVICE = /classify the error inside the step/;
-const copyOf = (error) => loadError(storeError({ error, at: 1 })).error;
+const copyOf = (error) => loadError(storeError(error));
 
 test('Retry-After is the only header that is stored', () => {
   const headers = { 'Retry-After': '7', 'set-cookie': 'secret' };
   const error = Object.assign(new Error('busy'), { headers, response: new Response('', { status: 429, headers }) });
-  assert.doesNotMatch(String(storeError({ error, at: 1 })), /secret/);
+  assert.doesNotMatch(String(storeError(error)), /secret/);
   // The error of a nested step is stored twice.
   const copy = copyOf(copyOf(error));
   assert.deepEqual([copy.headers['Retry-After'], copy.response.status, copy.response.headers.get('RETRY-AFTER')], ['7', 429, '7']);
@@ -31,7 +31,7 @@ test('a dropped property cannot be read', () => {
 test('the line for operators names the members of a group', () => {
   const error = new AggregateError([new Error('down'), new AggregateError([new Error('late'), 'lost']), new Error('down')], 'parcels');
   error.errors.push(error);
-  assert.match(String(storeError({ error, at: 1 })), /^AggregateError: parcels: down; late; lost; parcels\n/);
+  assert.match(String(storeError(error)), /^AggregateError: parcels: down; late; lost; parcels\n/);
 });
 
 test('a rejection outside a job still ends the process', () => {
@@ -55,8 +55,8 @@ test('a copy gets the methods of its class from instanceof', () => {
 
 test('an error that 0.1.3 has stored is loaded', () => {
   const stored = 'TypeError: wrong\n[5,["error",{"code":7,"name":"TypeError","message":"wrong"},["TypeError","Error","Object"]]]';
-  const { error, at } = loadError(stored);
-  assert.deepEqual([error instanceof TypeError, error.code, error.message, at], [true, 7, 'wrong', 5]);
+  const error = loadError(stored);
+  assert.deepEqual([error instanceof TypeError, error.code, error.message], [true, 7, 'wrong']);
 });
 
 test('a result has the version of its job, and a newer one is declined', () => {

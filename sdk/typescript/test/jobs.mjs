@@ -4,10 +4,11 @@ import { attach, JobFailed } from 'funk-cluster';
 import { queues } from './limited.mjs';
 import { pay, reverting, seats, sellers } from './once.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
+import { accounts } from './replays.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
 import { parcels } from './unobserved.mjs';
 
-const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, queues, sales, chats];
+const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, accounts, queues, sales, chats];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
 app.post('/pay', pay);

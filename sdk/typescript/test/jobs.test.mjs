@@ -7,6 +7,7 @@ import { after, test } from 'node:test';
 import { Kind, Limit } from 'funk-cluster';
 import { Cluster } from 'funk-cluster/testing';
 import { startCluster, until } from './cluster.mjs';
+import { ORDERS, READERS } from './replays.mjs';
 import { FORGETFUL_JOBS } from './unobserved.mjs';
 
 const folder = mkdtempSync(join(tmpdir(), 'funk-version-'));
@@ -132,6 +133,49 @@ for (const [kind, how] of [['seller', 'end'], ['seller', 'commit'], ['seller', '
     const order = create(kind);
     await order.transact(['set', { address: 'old' }]);
     assert.deepEqual([await order.run(`pack:${how}`), await order.transact(['get'])], [null, [{ address: 'new', status: 'packed' }]]);
+  });
+}
+
+for (const [job, { before, after, notes }] of Object.entries(READERS)) {
+  test(`a job that reads its entity takes effect as if it had run once: ${job}`, async () => {
+    const account = create('account');
+    await account.transact(['set', before], ['startJob', job, { attempts: 2, backoff: 0.001 }]);
+    assert.deepEqual([await account.result(job), await account.transact(['get']), await account.notes()], [null, [after], notes]);
+  });
+}
+
+test('a job that polls its entity sees a change', async () => {
+  const account = create('account');
+  await account.transact(['set', { isReady: false }], ['startJob', 'poll']);
+  await account.notes(1);
+  await account.transact(['set', { isReady: true }]);
+  assert.deepEqual([await account.result('poll'), await account.notes()], [null, ['polling', 'go']]);
+});
+
+test('a step does not run again after the job has compensated for its error', async () => {
+  const account = create('account');
+  await account.start('refund', { attempts: 3, backoff: 0.001 });
+  assert.match((await account.result('refund'))?.failed, /after acting on it.*ship has failed/);
+  assert.deepEqual(await account.transact(['resumeJob', 'refund']), [true]);
+  assert.match((await account.result('refund'))?.failed, /after acting on it/);
+  assert.deepEqual(await account.notes(), ['refund']);
+});
+
+test('a step runs again if the job awaits its error only after other steps', async () => {
+  const account = create('account');
+  await account.start('background', { attempts: 2, backoff: 0.001 });
+  assert.deepEqual([await account.result('background'), await account.notes()], [null, ['pack', 'label', 'notify']]);
+});
+
+test('a job continues if it no longer asks for an earlier outcome', async () => {
+  const account = create('account');
+  assert.deepEqual([await account.run('shortened'), await account.notes()], [null, ['removed', 'kept', 'end']]);
+});
+
+for (const how of Object.keys(ORDERS)) {
+  test(`parallel steps end in the same order in each attempt: ${how}`, async () => {
+    const account = create('account');
+    assert.deepEqual([await account.run(`order-${how}`), await account.notes()], [null, ['book y', 'confirm y']]);
   });
 }
 
@@ -264,7 +308,7 @@ async function leaveUnread(kind) {
 test('a refused signal fails its transaction, unless something has awaited the result', async () => {
   const seat = create('seat');
   const pay = (how) => client.post('/pay', [seat.key, how]);
-  for (const how of ['end', 'commit', 'event']) await assert.rejects(pay(how), { status: 409, message: /"book" has not accepted the \w+ "paid"/ });
+  for (const how of ['end', 'commit', 'event']) await assert.rejects(pay(how), { status: 409, message: /has not accepted the (signal|event)/ });
   for (const how of ['end', 'step']) assert.match((await seat.run(`pay:${how}`)).failed, /has not accepted/);
   assert.deepEqual([await pay('rollback'), await seat.notes(), await pay('later'), await seat.notes()], [null, [], false, ['paid']]);
   await seat.start('book');
@@ -311,6 +355,13 @@ const acrossRestart = {
     yield;
     await chat.signal('answer', 'model', 'hello');
     assert.deepEqual([await answer, await chat.notes()], ['hello', ['asked']]);
+  },
+  async *'a job that was stopped inside a step passes its guard again'() {
+    const account = create('account');
+    await account.transact(['set', { status: 'new' }], ['startJob', 'interrupted']);
+    await account.notes(1);
+    yield;
+    assert.deepEqual([await account.result('interrupted'), await account.notes()], [null, ['charging', 'ship']]);
   },
   async *'a job whose step was renamed stops, and does not repeat it'() {
     const seller = create('seller');

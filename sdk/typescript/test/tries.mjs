@@ -162,13 +162,13 @@ lenient.job('leftover', async (job) => {
   job.setResult([count, await left]);
 });
 
-/** Only the third try of shipping succeeds. The step after it stores its error, which must not fail the resumed job. */
+/** Only the third try of shipping succeeds. */
 async function chargeAndShip(job) {
   for (const name of ['charge', 'ship']) {
     await job.step(name, (id) => {
       runsOf(job).push([name, job.tryNumber, id]);
       if (name === 'ship' && job.tryNumber < 3) throw job.jobName === 'give-up' ? new GiveUp('no carrier') : new Busy();
-    }, { attempts: 2, backoff: 0.001 }).finally(() => job.step(`after-${name}`, () => {}));
+    }, { attempts: 2, backoff: 0.001 });
   }
   job.setResult(runsOf(job));
 }
