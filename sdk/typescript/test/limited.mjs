@@ -69,7 +69,8 @@ queues.job('retried', async (job) => {
 
 queues.job('nested', async (job) => {
   // The job has one attempt, and stops making its mistake in the third.
-  if (runsOf(job).push('attempt') < 3) await job.step('outer', () => job.step('inner', (id) => runsOf(job).push(id), { limit: single(job) }).catch(nothing));
+  const inner = () => job.step('inner', (id) => runsOf(job).push(id), { limit: single(job) }).catch(nothing);
+  await job.step('outer', runsOf(job).push('attempt') < 3 ? inner : nothing);
   job.setResult(runsOf(job));
 });
 

@@ -30,6 +30,9 @@ OUTDATED_TESTS = [
     ("sdk/typescript/test/jobs.test.mjs", "a plain step of a job without marks begins without a request"),
     # A new step could precede the stored ones (rule W26).
     ("sdk/typescript/test/jobs.test.mjs", "a job without marks repeats no stored step"),
+    # A job could end without reaching a step that it had begun (rule W26).
+    ("sdk/python/tests/test_limits.py", "a_limited_step_inside_another"),
+    ("sdk/typescript/test/jobs.test.mjs", "a limited step inside another"),
     # A rerun could make another call in the place of an earlier one (rule E43).
     ("sdk/typescript/test/payments.checks.mjs", "a call takes effect once when its request"),
     # A query returned a part of its index (rule X5), and the proxy never compared terms (rule X7).
