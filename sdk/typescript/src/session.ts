@@ -130,7 +130,9 @@ export class Session {
 
   /** The error of a commit that would lose a change or a signal unnoticed. */
   #findLoss(caller: Transaction): Error | undefined {
-    for (const [result, error] of caller.refusals) if (!isObserved(result)) return error;
+    for (const [result, refusal] of caller.refusals) {
+      if (!isObserved(result)) return new FunkError(409, `${refusal}; await signalJob() and sendEvent(), and handle the result false`);
+    }
     return this.copies.findLoss(caller);
   }
 
@@ -185,11 +187,12 @@ export class Session {
   /** Sends a signal or an event, and returns whether it was accepted. If it was not, the commit fails unless something has awaited the result. */
   offer(method: Method, path: string, body: Stored, refusal: string): Promise<boolean> {
     const caller = this.#caller;
-    const replied = this.writeNow(method, path, body).then(({ status }) => {
-      if (status !== 204) caller.refusals.set(result, new FunkError(409, `${refusal}; await signalJob() and sendEvent(), and handle the result false`));
-      return status === 204;
-    });
+    const replied = this.writeNow(method, path, body).then(({ status }) => status === 204);
     const result = reportIfIgnored(replied);
+    // Noted before the reply, so that a rollback meanwhile removes it.
+    caller.refusals.set(result, refusal);
+    const forget = () => caller.refusals.delete(result);
+    replied.then((isAccepted) => isAccepted && forget(), forget);
     caller.include(replied);
     return result;
   }

@@ -21,8 +21,8 @@ export class Transaction {
   /** Updates that wait for the value, and signals that wait for their reply. The transaction ends only after them. */
   readonly updates = new Set<Promise<unknown>>();
   readonly afterCommit: (() => unknown)[] = [];
-  /** The results of the signals that were not accepted, each with the error of a commit that ignores it. */
-  readonly refusals = new Map<Promise<boolean>, Error>();
+  /** The results of the signals that have not been accepted, each with the text of its refusal. */
+  readonly refusals = new Map<Promise<boolean>, string>();
   /** The error of a call. Later calls share it, until a rollback. */
   failure: { error: unknown } | undefined;
   /** Whether its try has ended. */
