@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use funk_state::{BoxError, Job, JobOutcome, RetryPolicy, StepOptions, StepTry};
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use super::failures::without_compensation;
@@ -25,7 +24,7 @@ async fn slow(job: &Job<Room>, name: &str, ms: u64) -> String {
 
 /// Notes the order in which these steps end.
 async fn note_order(job: &Job<Room>, steps: &[(&str, u64)]) {
-    let mut running = FuturesUnordered::new();
+    let running = FuturesUnordered::new();
     for (name, ms) in steps {
         running.push(slow(job, name, *ms));
     }
@@ -166,16 +165,19 @@ fn w6_an_error_is_retried_although_a_sibling_has_stored_it() {
     simulate(async {
         let world = World::with(without_compensation).await;
         program(async |job| {
-            // The last steps are called before the error, and begin after it.
-            let names = ["b", "c", "d", "e"];
-            let others = join_all(names.map(|name| slow(&job, name, 100)));
-            let (first, _) = tokio::join!(biased; flaky(&job, "a", StepOptions::new()), others);
-            first?;
+            // The backoff of `b` suspends the job, which stores the error of `a`. So the second try of `b` begins after that error.
+            let retried = StepOptions::new().policy(RetryPolicy::default());
+            let steps = (
+                flaky(&job, "a", StepOptions::new()),
+                flaky(&job, "b", retried),
+            );
+            let (a, b) = tokio::join!(biased; steps.0, steps.1);
+            a.and(b)?;
             Ok(job.set_result(&7).await?)
         });
         world.order().await;
         assert_eq!(world.outcome().await, JobOutcome::Succeeded(7));
-        assert_eq!(effects(0).await, ["a", "a"]);
+        assert_eq!(effects(0).await, ["a", "b", "b", "a"]);
     });
 }
 

@@ -276,7 +276,7 @@ fn w11_an_attempt_gets_the_outcomes_of_earlier_ones_at_once() {
 
     let job = attempt(&proxy, "2", None);
     assert_eq!(job.request.header("funk-replay"), Some("true"));
-    let page = r#"{"text":[["step/text","hold"],["wait/nap",""]],"base64":[["step/bytes","/w=="]],"more":false}"#;
+    let page = r#"{"text":[["step/text","hold"],["wait/nap",""]],"base64":[["step/bytes","/w=="]],"turns":{"step/bytes":1,"step/text":0},"more":false}"#;
     job.state("POST", "/replay").is(200, page);
     // It leaves the key unlocked.
     proxy.value("k").is(404, "");

@@ -1,6 +1,6 @@
-//! Each try of a step is a transaction (rule W13).
+//! Each try of a step is a transaction (rule W13), whose outcome the owner accepts and orders (rules W6, W8 and W30).
 
-use super::collections::request;
+use super::collections::{change, request};
 use super::puppet::{Handler, Message, Puppet, send_to};
 use super::steps::attempt;
 use crate::common::Scratch;
@@ -98,4 +98,46 @@ fn w8_the_losers_of_a_race_are_refused_and_only_the_race_has_a_turn() {
     assert_eq!(decided.header("funk-turn"), Some("0"));
     let again = Try::begin(&job, "a", "1").send("PUT", "/steps/a", "");
     assert_eq!(again.header("funk-turn"), Some("1"));
+}
+
+#[test]
+fn w6_a_commit_acts_on_an_error_unless_the_program_does_not_say_what_it_has_seen() {
+    let scratch = Scratch::new("state-tries-acts");
+    let (proxy, mut job) = running_job(&scratch);
+    let fail = |job: &mut Handler, parameters, number| {
+        let ship = Try::begin_with(job, "ship", parameters, number);
+        ship.send("PUT", "/steps/ship/error", "down").is(204, "");
+        let refund = format!("PUT  refund-{number}");
+        change(job, &[&refund, "POST /commit", "DELETE /steps/ship/error"]);
+        job.respond(500, "");
+    };
+    fail(&mut job, "", "1");
+    fail(&mut attempt(&proxy, "2", None), "&seen=0", "2");
+    let handler = proxy.next("POST /job");
+    let reason = handler.request.header("funk-failure").unwrap();
+    assert!(reason.contains("acting"), "{reason}");
+}
+
+#[test]
+fn w30_errors_without_turns_are_ordered_by_the_times_of_a_released_sdk() {
+    let scratch = Scratch::new("state-tries-times");
+    let (proxy, mut job) = running_job(&scratch);
+    // Steps without `errors=true` get no turns, like those under the last release.
+    for (step, time) in [("a", 2), ("b", 1)] {
+        job.state("POST", &format!("/steps/{step}")).is(201, "");
+        let (path, error) = (format!("/steps/{step}/error"), format!("E\n[{time}]"));
+        job.begin("PUT", &path, error.as_bytes()).read().is(204, "");
+    }
+    job.state("POST", "/steps/next").is(201, "");
+    job.respond(500, "");
+
+    let job = attempt(&proxy, "2", None);
+    job.state("POST", "/replay").is(200, "");
+    for (step, turn) in [("a", "1"), ("b", "0")] {
+        let error = job.state("POST", &format!("/steps/{step}?errors=true"));
+        assert_eq!(
+            (error.status(), error.header("funk-turn")),
+            (203, Some(turn))
+        );
+    }
 }
