@@ -495,8 +495,14 @@ funk::declare_mutants! {
     LastCommitRepeats = "last-commit-repeats",
     /// The commits of a job that continues from saved progress are taken for repeats (rule W23).
     SavedProgressDiscarded = "saved-progress-discarded",
-    /// An attempt that leaves the job's path continues without the commits that it has discarded (rule W23).
-    DiscardedCommitLost = "discarded-commit-lost",
+    /// An explicit commit before the job's first step or wait is repeated (rule W23).
+    FirstCommitRepeats = "first-commit-repeats",
+    /// A replay reads the present entity (rule W23).
+    ReplayReadsPresent = "replay-reads-present",
+    /// A replay continues although reads that were too large to record have changed (rule W23).
+    UnrecordedReadUnchecked = "unrecorded-read-unchecked",
+    /// A job ends although it has not reached its position (rule W26).
+    EarlyEndUnnoticed = "early-end-unnoticed",
     /// The calls outside steps get other keys after each wait (rule W24).
     ReplayedCallRepeats = "replayed-call-repeats",
     /// A job begins a new step or wait although it has not reached its last stored step (rule W26).

@@ -25,6 +25,7 @@ use crate::format::record::State;
 use crate::format::steps::Source;
 use crate::shell::execution::{Encode, Execution};
 use crate::shell::transaction::access::{Read, Reader, Write, Writer};
+use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::changes::JobChange;
 use crate::shell::transaction::draft::Draft;
 use crate::shell::transaction::steps::Steps;
@@ -47,6 +48,8 @@ pub struct Entity<T: EntityState> {
     is_state_changed: bool,
     is_changed: bool,
     execution: Arc<Execution>,
+    /// Set in an update of a job's own code.
+    job: Option<Arc<Attempt>>,
 }
 
 impl<T: EntityState + fmt::Debug> fmt::Debug for Entity<T> {
@@ -93,7 +96,24 @@ impl<T: EntityState> Entity<T> {
             is_state_changed: false,
             is_changed: false,
             execution,
+            job: None,
         })
+    }
+
+    /// Rule W23: records what this update of a job reads, or gives it what an earlier attempt has read.
+    ///
+    /// Returns the number of the read if that has replaced the state. The entity must then not be committed.
+    pub(super) fn observe(&mut self, job: Arc<Attempt>) -> Result<Option<u32>, Error> {
+        let (state, number) = job.observe_state(self.draft.content.state.as_ref());
+        self.job = Some(job);
+        if state == self.draft.content.state {
+            return Ok(None);
+        }
+        let (schema, key) = (self.execution.shell.kinds.schema::<T>()?, self.draft.key());
+        let value = state.as_ref().map(|state| schema.decode(key, state));
+        self.value = value.transpose()?.unwrap_or_default();
+        (self.draft.content.state, self.draft.is_own) = (state, false);
+        Ok(number)
     }
 
     /// The entity's key.
@@ -161,13 +181,15 @@ impl<T: EntityState> Entity<T> {
     /// Cancels a timer. Returns whether it was set.
     pub fn cancel_timer(&mut self, name: &str) -> bool {
         self.is_changed = true;
-        self.draft.content.cancel_timer(name)
+        let was_set = self.draft.content.cancel_timer(name);
+        self.observed(("cancel", name), was_set)
     }
 
     /// When a timer is due, if it is set. In its own handler, a repeating timer is already set for its next time.
     pub fn timer(&self, name: &str) -> Option<SystemTime> {
+        let due_ms = self.draft.content.timers.get(name).map(|it| it.due_ms);
         UNIX_EPOCH.checked_add(Duration::from_millis(
-            self.draft.content.timers.get(name)?.due_ms,
+            self.observed(("timer", name), due_ms)?,
         ))
     }
 
@@ -346,7 +368,8 @@ impl<T: EntityState> Entity<T> {
     ///
     /// If the store is unavailable.
     pub async fn resume_job(&mut self, name: &str) -> Result<bool, Error> {
-        self.steps().resume_job(name).await
+        let is_resumed = self.steps().resume_job(name).await?;
+        Ok(self.observed(("order", name), is_resumed))
     }
 
     /// Sends one of this entity's jobs a value, which its [`wait_for`](crate::Job::wait_for) with this name returns, now or later.
@@ -364,7 +387,8 @@ impl<T: EntityState> Entity<T> {
         value: &V,
     ) -> Result<Acceptance, Error> {
         let signal = self.signal(Source::Signal(name.to_owned()), value)?;
-        self.steps().signal(job, signal).await.map(Acceptance)
+        let is_accepted = self.steps().signal(job, signal).await?;
+        Ok(Acceptance(self.observed(("order", job), is_accepted)))
     }
 
     /// Adds an event to those that a job of this entity takes in order, with [`next_event`](crate::Job::next_event).
@@ -406,7 +430,8 @@ impl<T: EntityState> Entity<T> {
     /// If the store is unavailable.
     pub async fn take_unread_signals(&mut self, job: &str) -> Result<Vec<Named>, Error> {
         let taken = self.steps().take_unread(job).await?;
-        Ok(taken
+        Ok(self
+            .observed(("unread", job), taken)
             .into_iter()
             .map(|(name, value)| Named { name, value })
             .collect())
@@ -418,7 +443,8 @@ impl<T: EntityState> Entity<T> {
     ///
     /// If the store is unavailable.
     pub async fn abort_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
-        self.steps().fail_job(job, reason).await
+        let is_aborted = self.steps().fail_job(job, reason).await?;
+        Ok(self.observed(("order", job), is_aborted))
     }
 
     pub(super) fn steps(&mut self) -> Steps<'_> {
@@ -431,7 +457,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
-        self.draft.has_job(name)
+        self.observed(("job", name), self.draft.has_job(name))
     }
 
     /// Has the entity [deleted](Self::delete) after `duration`. It is not served after that. This replaces an earlier expiry.
@@ -454,7 +480,8 @@ impl<T: EntityState> Entity<T> {
 
     /// When the entity expires, if it does.
     pub fn expiry_time(&self) -> Option<SystemTime> {
-        UNIX_EPOCH.checked_add(Duration::from_millis(self.draft.content.head().expires_ms?))
+        let expires_ms = self.observed("expiry", self.draft.content.head().expires_ms);
+        UNIX_EPOCH.checked_add(Duration::from_millis(expires_ms?))
     }
 }
 
@@ -466,6 +493,10 @@ impl<T: EntityState> Read for Entity<T> {
             observer: Some(&*self.execution),
             ..self.draft.reader(&self.execution.shell.records)
         }
+    }
+
+    fn job(&self) -> Option<&Attempt> {
+        self.job.as_deref()
     }
 }
 

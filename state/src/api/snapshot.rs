@@ -8,11 +8,13 @@ use bytes::Bytes;
 use funk::OwnedShard;
 
 use crate::api::collections::Readable;
+use crate::api::job::is_in_step;
 use crate::api::kind::EntityState;
 use crate::format::record::{Content, RecordKey};
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Request};
 use crate::shell::transaction::access::{Read, ReadObserver, Reader};
+use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 
 /// The last durable state of the request's key, read without its lock. It dereferences to `T`.
@@ -30,6 +32,7 @@ pub struct Snapshot<T> {
     record: RecordKey,
     /// The request or the attempt of a job that has taken the snapshot.
     pub(super) observer: Option<Arc<dyn ReadObserver>>,
+    job: Option<Arc<Attempt>>,
 }
 
 impl<T: fmt::Debug> fmt::Debug for Snapshot<T> {
@@ -49,7 +52,7 @@ impl<T: EntityState> Snapshot<T> {
     /// If the entity is unavailable or unreadable, as for [`Entity::current`](crate::Entity::current).
     pub async fn current() -> Result<Self, Error> {
         let execution = Execution::required()?;
-        let snapshot = Self::of(&execution.shell, &execution.request)
+        let snapshot = Self::of(&execution.shell, &execution.request, None)
             .await
             .map_err(|error| execution.fail(error))?;
         Ok(Self {
@@ -58,13 +61,20 @@ impl<T: EntityState> Snapshot<T> {
         })
     }
 
-    pub(crate) async fn of(shell: &Arc<Shell>, request: &Request) -> Result<Self, Error> {
+    pub(crate) async fn of(
+        shell: &Arc<Shell>,
+        request: &Request,
+        job: Option<Arc<Attempt>>,
+    ) -> Result<Self, Error> {
         let schema = shell.kinds.schema::<T>()?;
         let record = RecordKey::entity(&schema.name, &request.key)?;
         if let Some(execution) = Execution::current() {
             execution.count_for(&record);
         }
-        let content = shell.records.snapshot(request.owned, &record).await?;
+        let mut content = shell.records.snapshot(request.owned, &record).await?;
+        if let Some(job) = job.as_ref().filter(|_| !is_in_step()) {
+            (content.state, _) = job.observe_state(content.state.as_ref());
+        }
         let value = content
             .state
             .as_ref()
@@ -77,6 +87,7 @@ impl<T: EntityState> Snapshot<T> {
             key: request.key.clone(),
             record,
             observer: None,
+            job,
         })
     }
 
@@ -102,7 +113,7 @@ impl<T: EntityState> Snapshot<T> {
 
     /// Whether a job of this name was started, and has neither ended nor been cancelled.
     pub fn has_job(&self, name: &str) -> bool {
-        self.content.head().jobs.contains_key(name)
+        self.observed(("job", name), self.content.head().jobs.contains_key(name))
     }
 
     /// The state.
@@ -127,5 +138,9 @@ impl<T> Read for Snapshot<T> {
             observer: self.observer.as_deref(),
             ..Reader::unlocked(&self.shell.records, self.owned, &self.record, &self.content)
         }
+    }
+
+    fn job(&self) -> Option<&Attempt> {
+        self.job.as_deref().filter(|_| !is_in_step())
     }
 }

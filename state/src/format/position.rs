@@ -1,80 +1,123 @@
-//! [`Position`]: how far the code of a job has come (rules W23 and W26).
+//! [`Position`]: how far the code of a job has come, and [`Record`]: what it has read on the way (rules W23, W25 and W26).
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// The row with the job's [`Position`].
 pub(crate) const POSITION: &str = "position";
 /// The row with the [`Position`] of the handler of the job's failure.
 pub(crate) const HANDLER_POSITION: &str = "handler-position";
+/// Begins the rows with a [`Record`]. They sort last, so that pages can end before them.
+pub(crate) const READS: &str = "~read/";
 
-/// What transactions of a job's own code have done.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
-pub struct Effects {
-    /// The number of changes of the entity.
-    pub changes: u32,
-    /// The number of messages.
-    pub messages: u32,
+/// Begins the records of a job, or of the handler of its failure after so many resumptions.
+pub(crate) fn records_of(resumed: Option<u32>) -> String {
+    let run = resumed.map_or(0, |count| u64::from(count) + 1);
+    format!("{READS}{run:x}/")
 }
 
-#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
-impl Effects {
-    /// Those of a transaction that has at most read.
-    pub const NONE: Self = Self {
-        changes: 0,
-        messages: 0,
-    };
-
-    /// Counts those of another transaction too.
-    pub fn include(&mut self, other: Self) {
-        self.changes = self.changes.saturating_add(other.changes);
-        self.messages = self.messages.saturating_add(other.messages);
-    }
-
-    pub(crate) fn since(self, earlier: Self) -> Self {
-        Self {
-            changes: self.changes.saturating_sub(earlier.changes),
-            messages: self.messages.saturating_sub(earlier.messages),
-        }
-    }
+pub(crate) fn record_row(prefix: &str, number: u32) -> String {
+    format!("{prefix}{number:08x}")
 }
 
-/// A step or a wait, and what the job's own code has done before it.
+/// A call of a step or a wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Point {
     pub(crate) name: String,
+    pub(crate) is_wait: bool,
     /// How often the attempt had used this name and got an error.
     pub(crate) uses: u32,
-    /// The number of explicit commits.
+    /// The number of explicit commits with changes before it.
     pub(crate) commits: u32,
-    /// The sum of all that it has committed.
-    pub(crate) effects: Effects,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Position {
-    /// The last step.
-    pub(crate) step: Option<Point>,
-    /// The last wait, if it follows that step.
-    pub(crate) wait: Option<Point>,
-    /// The fingerprints of the first explicit commits after both.
-    pub(crate) commits: Vec<u64>,
-    /// The sum of what steps and waits have committed for the job's own code.
-    pub(crate) carried: Effects,
+    /// The last step or wait.
+    pub(crate) point: Option<Point>,
+    /// The number of explicit commits with changes, before and after it.
+    pub(crate) commits: u32,
+    /// The number of changes that steps and waits have committed for the job's own code.
+    pub(crate) carried: u32,
+    /// Those of the last of these transactions. Without a point, those of the first explicit commits.
+    pub(crate) fingerprints: Vec<u64>,
     /// The version of the code that has come so far.
     pub(crate) version: u32,
     /// Whether the job has parallel branches, which reach their steps in any order.
     pub(crate) is_parallel: bool,
-    /// The last step that has begun beside another one, if that was after `step`.
-    pub(crate) parallel_step: Option<Point>,
-    /// Whether an attempt has missed the wait. The next one must then show that it reaches the step.
-    pub(crate) checks_step: bool,
+    /// The number of rows with a [`Record`].
+    pub(crate) records: u32,
+    /// The number of a recorded read that the next attempt makes anew (rule W25).
+    pub(crate) outdated: Option<u32>,
 }
 
-impl Position {
-    /// The point at which a replay ends.
-    pub(crate) fn last(&self) -> Option<&Point> {
-        self.wait.as_ref().or(self.step.as_ref())
+/// Stored by position.
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Record {
+    Reads(Segment),
+    /// Replaces the reply of the read with this number. The reads of all segments are numbered from 0.
+    Refreshed(u32, Bytes),
+}
+
+/// The reads that have preceded one step, wait or explicit commit. Stored by position.
+#[derive(PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    pub(crate) reads: Vec<Read>,
+    /// The sum of the hashes of those that have not fitted.
+    pub(crate) rest: Option<u64>,
+    /// `None` is an explicit commit.
+    pub(crate) end: Option<Point>,
+}
+
+/// A reply, as its difference from the last one with this key. Stored by position.
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Read {
+    /// A hash of what was asked for.
+    pub(crate) key: u64,
+    /// How many bytes at the start and at the end have stayed.
+    prefix: usize,
+    suffix: usize,
+    pub(crate) middle: Bytes,
+}
+
+impl Read {
+    pub(crate) fn new(key: u64, last: &[u8], reply: &[u8]) -> Self {
+        let is_equal = |(old, new): &(&u8, &u8)| old == new;
+        let prefix = last.iter().zip(reply).take_while(is_equal).count();
+        let (old, new) = (last[prefix..].iter().rev(), reply[prefix..].iter().rev());
+        let suffix = old.zip(new).take_while(is_equal).count();
+        Self {
+            key,
+            prefix,
+            suffix,
+            middle: Bytes::copy_from_slice(&reply[prefix..reply.len() - suffix]),
+        }
+    }
+
+    pub(crate) fn reply(&self, last: &[u8]) -> Bytes {
+        let start = &last[..self.prefix.min(last.len())];
+        let end = &last[last.len().saturating_sub(self.suffix)..];
+        [start, &self.middle, end].concat().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_stores_only_its_difference() {
+        for (last, reply, middle) in [
+            ("", "abc", "abc"),
+            ("abc", "abc", ""),
+            ("a9c", "a10c", "10"),
+            ("aa", "aaa", "a"),
+            ("aba", "a", ""),
+        ] {
+            let read = Read::new(0, last.as_bytes(), reply.as_bytes());
+            assert_eq!(read.middle, middle);
+            assert_eq!(read.reply(last.as_bytes()), reply);
+        }
     }
 }

@@ -466,6 +466,11 @@ impl Execution {
         state.encode = encode;
     }
 
+    /// Whether the handler has asked for a commit even if it fails.
+    pub(crate) fn keeps_changes(&self) -> bool {
+        lock(&self.state).keeps_changes
+    }
+
     /// Takes the changes of the `Entity` that the handler has dropped. They are committed only if they are [given back](Self::give_back).
     pub(crate) fn take_draft(&self) -> Result<Option<Draft>, Error> {
         let encode = lock(&self.state).encode.take();

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::format::keys::{Owner, prefixed, successor};
 use crate::types::ids::CollectionId;
@@ -58,6 +59,11 @@ impl Items {
             is_reverse: true,
             ..self
         }
+    }
+
+    /// Tells a read of up to `limit` of these rows from others. Part of the stored format (rule W23).
+    pub(crate) fn bounds(&self, limit: usize) -> impl Serialize {
+        (&self.prefix, &self.start, &self.end, self.is_reverse, limit)
     }
 
     pub(crate) fn keys(&self, owner: Owner, map: CollectionId) -> Range<Bytes> {

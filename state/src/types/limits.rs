@@ -89,6 +89,10 @@ pub const MAX_JOBS: usize = 64;
 /// Maximum number of steps, waits and consumed signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
 /// [`MAX_ROW_BYTES`].
 pub const MAX_STEPS: usize = 10_000;
+/// So much of what a job reads between two steps, waits or commits is recorded, in bytes. A replay fails if the rest has changed.
+pub const MAX_RECORDED_READ_BYTES: usize = 256 << 10;
+/// Maximum size of all recorded reads of one job, in bytes. Each counts with its difference from the last read of the same thing.
+pub const MAX_RECORDED_JOB_BYTES: usize = 64 << 20;
 /// Maximum number of signals and events that wait for one job.
 pub const MAX_UNREAD_SIGNALS: usize = 10_000;
 /// Maximum number of signals, events and steps in one race.

@@ -263,7 +263,8 @@ impl Session {
     }
 
     async fn write(&mut self, value: Option<Vec<u8>>) -> Result<(), Fault> {
-        let known = self.known;
+        // Such a write is never committed (rule W25).
+        let (known, is_replayed) = (self.known, self.journals.deferred().is_some());
         let blob = self.lock().await?;
         if known.is_some_and(|known| known != blob.value_hash()) {
             return Err(Fault::conflict());
@@ -272,6 +273,7 @@ impl Session {
         let versions = blob.value().zip(value.as_ref());
         let versions = versions.map(|(stored, written)| (version(&stored), version(written)));
         if let Some((stored, written)) = versions.filter(|(stored, written)| stored > written)
+            && !is_replayed
             && !mutated(Mutant::ValueVersionFalls)
         {
             self.admission

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use funk_state::internal::blob::Effects;
 use http::StatusCode;
 
-use super::replays::Summary;
+use super::overwrites::{Overwrite, read_by};
+use super::replays::{Question, add_effect};
 use super::{Session, Transaction};
 use crate::mutants::{Mutant, mutated};
 use crate::state::collections::hash;
@@ -28,7 +30,9 @@ struct Journal {
     entries: Vec<(Operation, u64)>,
     bytes: usize,
     has_changes: bool,
-    summary: Summary,
+    effects: Effects,
+    /// The first write of a replay that would replace an unseen change (rule W25).
+    deferred: Option<Overwrite>,
     /// Whether it can no longer be repeated with the replies that the program has seen.
     is_outdated: bool,
 }
@@ -40,7 +44,7 @@ impl Journal {
 
     fn record(&mut self, operation: Operation, reply: &Reply) {
         self.has_changes |= operation.is_change();
-        self.summary.add(&operation);
+        add_effect(&mut self.effects, &operation);
         self.bytes += operation.bytes() + ENTRY_BYTES;
         match self.is_too_long() {
             true => self.entries = Vec::new(),
@@ -69,6 +73,8 @@ pub(super) struct Journals {
     pub(super) current: Branch,
     /// The branch whose whole journal the open transaction has. `None` while a journal is being repeated.
     held: Option<Branch>,
+    /// Whether a step runs that has no try of its own. Its action shares the journal of the job's own code.
+    is_in_plain_step: bool,
 }
 
 impl Journals {
@@ -114,9 +120,23 @@ impl Journals {
     }
 
     /// What the current branch has changed since its last commit.
-    pub(super) fn summary(&self) -> Summary {
+    pub(super) fn effects(&self) -> Effects {
         let journal = self.all.get(&self.current);
-        journal.map(|journal| journal.summary).unwrap_or_default()
+        journal.map_or(Effects::NONE, |journal| journal.effects)
+    }
+
+    /// Whether the operation that is being served comes from outside all steps.
+    pub(super) fn is_own_code(&self) -> bool {
+        self.current.is_none() && !self.is_in_plain_step
+    }
+
+    pub(super) fn defer(&mut self, overwrite: Overwrite) {
+        let journal = self.all.entry(self.current.clone()).or_default();
+        journal.deferred.get_or_insert(overwrite);
+    }
+
+    pub(super) fn deferred(&self) -> Option<&Overwrite> {
+        self.all.get(&self.current)?.deferred.as_ref()
     }
 
     /// Removes the current branch's journal, and returns its operations on the job itself.
@@ -151,17 +171,40 @@ impl Session {
 
     /// Applies an operation in the transaction of its branch.
     pub(super) async fn apply_in_branch(&mut self, operation: Operation) -> Result<Reply, Fault> {
-        if self.admission.job.is_none() {
+        let Some(job) = self.admission.job.clone() else {
             return self.apply(operation).await;
+        };
+        let (mut question, mut written) = (None, None);
+        if self.journals.is_own_code() {
+            question = Question::of(&operation);
+            written = self.reads.note_write(&job, &operation);
         }
-        let read = self.begin_read(&operation);
+        let read = read_by(&operation);
+        let has_no_try = match &operation {
+            Operation::Step(Step::Begin { has_tries, .. }) => Some(!has_tries),
+            Operation::Step(Step::Finish { .. } | Step::Fail(..) | Step::Wait { .. }) => {
+                Some(false)
+            }
+            _ => None,
+        };
         let reply = match operation.uses_transaction() {
             true => self.apply_in_journal(operation).await?,
             false => self.apply(operation).await?,
         };
+        if let Some(has_no_try) = has_no_try {
+            self.journals.is_in_plain_step =
+                has_no_try && matches!(reply, Reply::Status(StatusCode::CREATED, _));
+        }
+        let (reply, number) = match question {
+            Some(question) => question.reply(&job, reply),
+            None => (reply, None),
+        };
         if let (Some(target), Reply::Value(value)) = (read, &reply) {
-            self.reads
-                .add(&self.journals.current, target, value.as_deref());
+            let branch = &self.journals.current;
+            self.reads.add(branch, target, value.as_deref(), number);
+        }
+        if let Some((target, digest)) = written {
+            self.reads.add_written(target, digest);
         }
         Ok(reply)
     }
@@ -216,10 +259,10 @@ impl Session {
         if !self.journals.can_commit() {
             return Err(Fault::outdated());
         }
-        match &self.admission.job {
-            Some(job) => Ok(job.reach_end(self.journals.summary().effects)?),
-            None => Ok(()),
+        if let Some(job) = &self.admission.job {
+            job.reach_end(self.journals.effects())?;
         }
+        self.check_deferred_overwrite()
     }
 
     /// Makes the open transaction have the current branch's journal, and nothing else. Cancel safe.

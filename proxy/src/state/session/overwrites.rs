@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use funk_state::internal::blob::{Attempt, digest};
+
 use super::Session;
 use super::journals::Branch;
 use crate::mutants::{Mutant, mutated};
@@ -14,29 +16,108 @@ const MAX_ROWS: usize = 1 << 16;
 
 /// The hash of a row's map and item. `None` is the entity's value.
 pub(super) type Target = Option<u64>;
+/// A row's map and item. `None` is the entity's value.
+type Place<'a> = Option<(&'a str, &'a [u8])>;
 
-fn row(map: &str, item: &[u8]) -> Target {
-    Some(hash((map, item)))
+fn target_of(place: Place<'_>) -> Target {
+    place.map(hash)
+}
+
+/// The value or the single row that an operation reads.
+pub(super) fn read_by(operation: &Operation) -> Option<Target> {
+    match operation {
+        Operation::Get | Operation::Snapshot(None) => Some(None),
+        Operation::Read(Read::Row(map, item)) | Operation::Snapshot(Some(Read::Row(map, item))) => {
+            Some(target_of(Some((map, item))))
+        }
+        _ => None,
+    }
+}
+
+/// The value or the single row that an operation replaces, and with what.
+fn written_by(operation: &Operation) -> Option<(Place<'_>, Option<&[u8]>)> {
+    match operation {
+        Operation::Put(value) => Some((None, Some(value))),
+        Operation::Delete => Some((None, None)),
+        Operation::Change(Change::Row(map, item, value)) => {
+            Some((Some((map, item)), value.as_deref()))
+        }
+        _ => None,
+    }
+}
+
+/// What a job knows of a value or a row.
+struct Seen {
+    /// The digest of what its own code has last read, and those of what the job has since written over that.
+    digests: BTreeSet<u64>,
+    /// The number of that read, unless the job's own code has written since. A new reply would then have that change twice.
+    refreshable: Option<u32>,
+}
+
+/// A write that would replace an unseen change.
+#[derive(Clone)]
+pub(super) struct Overwrite {
+    what: String,
+    refreshable: Option<u32>,
+}
+
+impl Overwrite {
+    fn halt(&self, job: &Attempt) -> Fault {
+        let reason = format!(
+            "{} has changed since the job read it, so the job cannot store its copy; \
+             read it again just before you change it, or use update_once",
+            self.what
+        );
+        job.halt_outdated(reason, self.refreshable).into()
+    }
 }
 
 /// What the branches of a job have read.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// The hash of what the job's own code has last read, and those of what the job has since written over that.
-    own: BTreeMap<Target, BTreeSet<u64>>,
+    own: BTreeMap<Target, Seen>,
     /// What each try has read by itself, by the id of its step. The try's journal checks those reads (rule W13).
     tries: BTreeMap<String, BTreeSet<Target>>,
 }
 
 impl Reads {
-    pub(super) fn add(&mut self, branch: &Branch, target: Target, value: Option<&[u8]>) {
+    /// `number` is that of a recorded read.
+    pub(super) fn add(
+        &mut self,
+        branch: &Branch,
+        target: Target,
+        value: Option<&[u8]>,
+        number: Option<u32>,
+    ) {
         let is_watched = self.own.contains_key(&target);
         match branch {
             Some(id) if is_watched => _ = self.tries.entry(id.clone()).or_default().insert(target),
             None if is_watched || target.is_none() || self.own.len() < MAX_ROWS => {
-                self.own.insert(target, [hash(value)].into());
+                let seen = Seen {
+                    digests: [digest(&value)].into(),
+                    refreshable: number,
+                };
+                self.own.insert(target, seen);
             }
             _ => {}
+        }
+    }
+
+    /// Notes a write of the job's own code, and returns what to [add](Self::add_written) once it is applied.
+    ///
+    /// A replay gets the digest of the write that was committed, because its own may have another time in it.
+    pub(super) fn note_write(&self, job: &Attempt, operation: &Operation) -> Option<(Target, u64)> {
+        let (place, written) = written_by(operation)?;
+        let target = Some(target_of(place)).filter(|target| self.own.contains_key(target))?;
+        Some((target, job.observe_as(&("write", place), digest(&written))))
+    }
+
+    pub(super) fn add_written(&mut self, target: Target, digest: u64) {
+        if let Some(seen) = self.own.get_mut(&target) {
+            seen.digests.insert(digest);
+            seen.refreshable = seen
+                .refreshable
+                .filter(|_| mutated(Mutant::RefreshDoublesChange));
         }
     }
 
@@ -52,66 +133,50 @@ impl Reads {
 }
 
 impl Session {
-    /// Notes that an operation of a job reads its entity. Returns the value or the single row that it reads.
-    pub(super) fn begin_read(&self, operation: &Operation) -> Option<Target> {
-        let is_read = matches!(operation, Operation::Snapshot(_))
-            || (operation.reveals_state()
-                && !matches!(operation, Operation::Step(_) | Operation::Change(_)));
-        if let Some(job) = &self.admission.job
-            && is_read
-            && self.journals.current.is_none()
-        {
-            job.note_read();
-        }
-        match operation {
-            Operation::Get | Operation::Snapshot(None) => Some(None),
-            Operation::Read(Read::Row(map, item))
-            | Operation::Snapshot(Some(Read::Row(map, item))) => Some(row(map, item)),
-            _ => None,
-        }
-    }
-
     /// Ends the attempt if an operation would replace something that has changed since the job has read it.
+    ///
+    /// In a replay that is usual, and matters only if the transaction [is committed](Self::check_deferred_overwrite).
     pub(super) async fn check_overwrite(&mut self, operation: &Operation) -> Result<(), Fault> {
-        let (place, written) = match operation {
-            Operation::Put(value) => (None, Some(&value[..])),
-            Operation::Delete => (None, None),
-            Operation::Change(Change::Row(map, item, value)) => {
-                (Some((map, item)), value.as_deref())
-            }
-            Operation::Change(Change::ClearMap(_)) => {
-                self.reads.own.retain(|target, _| target.is_none());
-                return Ok(());
-            }
-            _ => return Ok(()),
-        };
-        let target = place.and_then(|(map, item)| row(map, item));
-        if let Some(job) = self.admission.job.clone()
-            && self.reads.is_watched(&self.journals.current, target)
-        {
-            let blob = &*self.lock().await?;
-            let present = match place {
-                Some((map, item)) => collections::map(map).get(blob, item).await,
-                None => Ok(blob.value()),
-            };
-            let present = present.map_err(|error| job.excuse(error))?;
-            let seen = self.reads.own.entry(target).or_default();
-            if !seen.contains(&hash(present.as_deref())) && !mutated(Mutant::JobOverwritesChange) {
-                let what = place.map_or("the entity's value".to_owned(), |(map, _)| {
-                    format!("a row of the map {map:?}")
-                });
-                return Err(job
-                    .halt(format!(
-                        "{what} has changed since the job read it, so the job runs again; \
-                     to avoid that, read it again just before you change it, or use update_once"
-                    ))
-                    .into());
-            }
-            seen.insert(hash(written));
-        }
-        if matches!(operation, Operation::Delete) {
+        if let Operation::Delete | Operation::Change(Change::ClearMap(_)) = operation {
             self.reads.own.retain(|target, _| target.is_none());
         }
+        let (Some(job), Some((place, written))) =
+            (self.admission.job.clone(), written_by(operation))
+        else {
+            return Ok(());
+        };
+        let target = target_of(place);
+        if !self.reads.is_watched(&self.journals.current, target) {
+            return Ok(());
+        }
+        let blob = &*self.lock().await?;
+        let present = match place {
+            Some((map, item)) => collections::map(map).get(blob, item).await,
+            None => Ok(blob.value()),
+        };
+        let present = digest(&present.map_err(|error| job.excuse(error))?.as_deref());
+        let seen = self.reads.own.get_mut(&target).expect("it is watched");
+        if !seen.digests.contains(&present) && !mutated(Mutant::JobOverwritesChange) {
+            let overwrite = Overwrite {
+                what: place.map_or("the entity's value".to_owned(), |(map, _)| {
+                    format!("a row of the map {map:?}")
+                }),
+                refreshable: seen.refreshable,
+            };
+            if !(self.journals.is_own_code() && job.is_replaying()) {
+                return Err(overwrite.halt(&job));
+            }
+            self.journals.defer(overwrite);
+        }
+        seen.digests.insert(digest(&written));
         Ok(())
+    }
+
+    /// Call it before the current branch's changes are committed.
+    pub(super) fn check_deferred_overwrite(&self) -> Result<(), Fault> {
+        match self.admission.job.as_ref().zip(self.journals.deferred()) {
+            Some((job, overwrite)) => Err(overwrite.halt(job)),
+            None => Ok(()),
+        }
     }
 }

@@ -1,44 +1,96 @@
-//! Discards the changes of a job's own code that an earlier attempt has committed (rule W23).
+//! Gives a job's own code the replies of its earlier attempts, and discards the changes that they have committed (rule W23).
 
-use funk_state::internal::blob::{Effects, Verdict};
+use bytes::Bytes;
+use funk_state::internal::blob::{Attempt, Effects, Verdict, bounds};
 
 use super::Session;
 use crate::state::collections::hash;
 use crate::state::fault::Fault;
-use crate::state::operation::{Change, Operation, Step};
+use crate::state::operation::{Change, JobOrder, Operation, Read, Step};
+use crate::state::reply::Reply;
 use crate::state::steps::caller;
 
-/// What a transaction has changed.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Summary {
-    pub(super) effects: Effects,
-    /// A hash of its changes, without the times that differ in each attempt.
-    fingerprint: u64,
+/// Counts an operation among the changes of its transaction.
+pub(super) fn add_effect(effects: &mut Effects, operation: &Operation) {
+    // A result or an order to keep the job can be stored any number of times.
+    if !operation.is_change() || matches!(operation, Operation::Step(_)) {
+        return;
+    }
+    // Without the times that differ in each attempt.
+    let own = match operation {
+        Operation::Put(value) => hash(value),
+        Operation::SetTimer(name, _) => hash(name),
+        Operation::Change(Change::Expiry(time)) => hash(time.is_some()),
+        Operation::Change(Change::Row(map, item, value)) => hash((map, item, value)),
+        Operation::Change(Change::Append(log, entry)) => hash((log, entry)),
+        Operation::Change(Change::Send {
+            kind, key, message, ..
+        }) => hash((kind.as_str(), key, message)),
+        other => hash(format!("{other:?}")),
+    };
+    effects.changes = effects.changes.saturating_add(1);
+    effects.fingerprint = hash((effects.fingerprint, own));
 }
 
-impl Summary {
-    pub(super) fn add(&mut self, operation: &Operation) {
-        // A result or an order to keep the job can be stored any number of times.
-        if !operation.is_change() || matches!(operation, Operation::Step(_)) {
-            return;
-        }
-        let is_message = matches!(operation, Operation::Change(Change::Send { .. }));
-        let own = match operation {
-            Operation::Put(value) => hash(value),
-            Operation::SetTimer(name, _) => hash(name),
-            Operation::Change(Change::Expiry(time)) => hash(time.is_some()),
-            Operation::Change(Change::Row(map, item, value)) => hash((map, item, value)),
-            Operation::Change(Change::Append(log, entry)) => hash((log, entry)),
-            Operation::Change(Change::Send {
-                kind, key, message, ..
-            }) => hash((kind.as_str(), key, message)),
-            other => hash(format!("{other:?}")),
+/// What an operation asks of the entity: a sort, a name and details. Its hash is stored.
+pub(super) struct Question(&'static str, String, Vec<u8>);
+
+impl Question {
+    /// `None` if its reply shows nothing of the entity.
+    pub(super) fn of(operation: &Operation) -> Option<Self> {
+        let span = |index: u64, limit: usize| [index, limit as u64].map(u64::to_le_bytes).concat();
+        let (sort, name, details) = match operation {
+            Operation::Get | Operation::Snapshot(None) => ("value", "", Vec::new()),
+            Operation::GetExpiry => ("expiry", "", Vec::new()),
+            Operation::GetTimer(name) => ("timer", &**name, Vec::new()),
+            Operation::GetTerms(name) => ("terms", &**name, Vec::new()),
+            Operation::GetJob(name) => ("job", &**name, Vec::new()),
+            Operation::Change(Change::Append(name, _)) => ("append", &**name, Vec::new()),
+            Operation::Job(name, JobOrder::TakeUnread { .. }) => ("unread", &**name, Vec::new()),
+            Operation::Job(name, _) => ("order", &**name, Vec::new()),
+            Operation::Read(read) | Operation::Snapshot(Some(read)) => match read {
+                Read::Row(name, item) => ("row", &**name, item.clone()),
+                Read::Rows(name, items, limit) => ("rows", &**name, bounds(items, *limit).into()),
+                Read::EntriesFrom(name, index, limit) => ("from", &**name, span(*index, *limit)),
+                Read::EntriesBefore(name, end, limit) => ("before", &**name, span(*end, *limit)),
+            },
+            _ => return None,
         };
-        self.effects.include(Effects {
-            changes: u32::from(!is_message),
-            messages: u32::from(is_message),
-        });
-        self.fingerprint = hash((self.fingerprint, own));
+        Some(Self(sort, name.to_owned(), details))
+    }
+
+    /// What the job is to get in place of the entity's `present` reply, and the number of that read.
+    pub(super) fn reply(&self, job: &Attempt, present: Reply) -> (Reply, Option<u32>) {
+        let Self(sort, name, details) = self;
+        if *sort != "append" {
+            job.note_read();
+        }
+        let observed = job.observe(&(sort, name, details), encode(&present));
+        (decode(&observed.reply).unwrap_or(present), observed.number)
+    }
+}
+
+/// Part of the stored format.
+fn encode(reply: &Reply) -> Bytes {
+    match reply {
+        Reply::Value(None) => b"-".to_vec(),
+        Reply::Value(Some(value)) => [b"v", &value[..]].concat(),
+        Reply::Json(text) => [b"j", text.as_bytes()].concat(),
+        Reply::Appended(position) => format!("p{position}").into_bytes(),
+        _ => b"+".to_vec(),
+    }
+    .into()
+}
+
+fn decode(recorded: &Bytes) -> Option<Reply> {
+    let text = || str::from_utf8(&recorded[1..]).ok();
+    match recorded.first()? {
+        b'-' => Some(Reply::Value(None)),
+        b'v' => Some(Reply::Value(Some(recorded.slice(1..)))),
+        b'j' => Some(Reply::Json(text()?.to_owned())),
+        b'p' => Some(Reply::Appended(text()?.parse().ok()?)),
+        b'+' => Some(Reply::Done),
+        _ => None,
     }
 }
 
@@ -49,12 +101,9 @@ impl Session {
             return Ok(());
         };
         let is_in_try = self.journals.current.is_some();
-        let Summary {
-            effects,
-            fingerprint,
-        } = match is_in_try {
-            true => Summary::default(),
-            false => self.journals.summary(),
+        let effects = match is_in_try {
+            true => Effects::NONE,
+            false => self.journals.effects(),
         };
         let verdict = match operation {
             Operation::Step(Step::Begin {
@@ -78,13 +127,15 @@ impl Session {
                 let blob = self.lock().await?;
                 blob.reach_wait(&job, name, awaited, effects).await
             }
-            Operation::Commit if !is_in_try => {
-                self.lock().await?.reach_commit(&job, effects, fingerprint)
+            Operation::Commit if self.journals.is_own_code() => {
+                self.lock().await?.reach_commit(&job, effects).await
             }
-            _ => return Ok(()),
+            _ => Ok(Verdict::Commit),
         };
-        let verdict = verdict.map_err(|error| job.excuse(error))?;
-        if verdict == Verdict::Discard && effects != Effects::NONE {
+        if verdict.map_err(|error| job.excuse(error))? == Verdict::Commit {
+            return self.check_deferred_overwrite();
+        }
+        if effects != Effects::NONE {
             self.lock().await?.revert();
             // Resuming a job deletes its result, so each attempt sets that again.
             for operation in self.journals.take_steps() {

@@ -146,11 +146,6 @@ impl Session {
                     && matches!(self.transaction, Transaction::Idle)
                     && self.journals.is_empty() =>
             {
-                if let Some(job) = &self.admission.job
-                    && self.journals.current.is_none()
-                {
-                    job.note_empty_commit();
-                }
                 return Ok(Reply::Done);
             }
             _ => self.check()?,

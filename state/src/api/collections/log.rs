@@ -95,19 +95,16 @@ impl<T> Log<T> {
 
     /// Appends an entry. Subscribers get it once it is durable.
     pub fn append(&self, entity: &mut impl Writable, value: &T) -> Position {
-        entity
-            .writer()
-            .append(&self.name, self.codec.encode(value, None))
+        let row = self.codec.encode(value, None);
+        let position = entity.writer().append(&self.name, row);
+        entity.observed(("append", &self.name), position)
     }
 
     /// The indexes of the entries that the log has.
     pub fn indexes(&self, entity: &impl Readable) -> Range<u64> {
-        entity
-            .reader()
-            .head
-            .logs
-            .get(&*self.name)
-            .map_or(0..0, |log| log.first..log.next)
+        let log = entity.reader().head.logs.get(&*self.name);
+        let indexes = log.map_or(0..0, |log| log.first..log.next);
+        entity.observed(("indexes", &self.name), indexes)
     }
 
     /// Reads up to `limit` entries from this index on, or from the oldest if that was trimmed.
@@ -137,7 +134,8 @@ impl<T> Log<T> {
 
     async fn entries(&self, entity: &impl Readable, span: Span) -> Result<Vec<Entry<T>>, Error> {
         let entries = entity.reader().entries(&self.name, span).await?;
-        entries
+        entity
+            .observed(("entries", &self.name, span), entries)
             .into_iter()
             .map(|(position, row)| {
                 Ok(Entry {

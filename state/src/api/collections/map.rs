@@ -114,6 +114,7 @@ impl<T> Map<T> {
         limit: usize,
     ) -> Result<Vec<(Bytes, T)>, Error> {
         let rows = entity.reader().items(&self.name, &items, limit).await?;
+        let rows = entity.observed(("rows", &self.name, items.bounds(limit)), rows);
         rows.into_iter()
             .map(|(item, row)| Ok((item.clone(), self.decode(entity, &item, &row)?)))
             .collect()
@@ -130,10 +131,11 @@ impl<T> Map<T> {
     /// The number of rows. It reads only those that this handler has changed.
     pub async fn len(&self, entity: &impl Readable) -> Result<u64, Error> {
         let reader = entity.reader();
-        match reader.head.maps.get(&*self.name) {
-            Some(map) => reader.count(*map).await,
-            None => Ok(0),
-        }
+        let len = match reader.head.maps.get(&*self.name) {
+            Some(map) => reader.count(*map).await?,
+            None => 0,
+        };
+        Ok(entity.observed(("len", &self.name), len))
     }
 
     /// Adds or replaces a row. If this handler has read it, it keeps the fields that `T` does not know.

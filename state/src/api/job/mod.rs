@@ -29,9 +29,8 @@ use crate::api::collections::from_json;
 use crate::api::entity::Entity;
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::snapshot::Snapshot;
-use crate::engine::jobs::position::Verdict;
+use crate::engine::jobs::position::{Effects, Verdict};
 use crate::format::json::{self, Decode, Migrate, Versions};
-use crate::format::position::Effects;
 use crate::format::record::{RecordKey, State};
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Reply, Request};
@@ -52,7 +51,7 @@ fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
 }
 
 /// Whether the running code belongs to the action of a step.
-fn is_in_step() -> bool {
+pub(super) fn is_in_step() -> bool {
     CAUSE.try_with(|_| ()).is_ok()
 }
 
@@ -182,17 +181,23 @@ impl<T: EntityState> Job<T> {
         self.run.shell.kinds.dependency()
     }
 
-    /// Reads the entity without its lock. That includes all that earlier attempts have committed. Cancel safe.
+    /// Reads the entity without its lock. Cancel safe.
+    ///
+    /// Outside a step, a later attempt gets the same as this one, once the job has gone on to a step or a wait. So it takes the same path.
+    /// A job without steps and waits always gets the present entity, with all that earlier attempts have committed.
     ///
     /// # Errors
     ///
     /// If the entity is unavailable or unreadable.
     pub async fn snapshot(&self) -> Result<Snapshot<T>, Error> {
-        let snapshot = Snapshot::of(&self.run.shell, &self.run.request).await;
-        let mut snapshot = snapshot.map_err(|error| self.run.attempt.excuse(error))?;
-        snapshot.observer = Some(self.run.attempt.clone());
+        let (run, attempt) = (&self.run, &self.run.attempt);
+        let snapshot = Snapshot::of(&run.shell, &run.request, Some(attempt.clone())).await;
+        let mut snapshot = snapshot.map_err(|error| attempt.excuse(error))?;
+        snapshot.observer = Some(attempt.clone());
         if !is_in_step() {
-            self.run.attempt.note_read();
+            attempt.note_read();
+            // The next step must commit this read before it runs.
+            lock(&run.permit).take();
         }
         Ok(snapshot)
     }
@@ -212,8 +217,8 @@ impl<T: EntityState> Job<T> {
 
     /// Runs a transaction on the entity, and waits until it is durable. If the future is dropped, it may still be committed.
     ///
-    /// Outside a step it takes effect once: a later attempt runs `change` on the present entity, and discards its changes.
-    /// The exception is an attempt that has read the entity, and has passed the job's last step or wait. It may continue from saved progress, so it commits.
+    /// Outside a step it takes effect once: a later attempt runs `change` on the entity as this one has found it, and discards its changes.
+    /// The exception is a job that has read the entity, and has had no step or wait. It may continue from saved progress, so it commits.
     ///
     /// To end the job in the same commit as its result, call [`Entity::cancel_job`] in the last one.
     ///
@@ -253,11 +258,15 @@ impl<T: EntityState> Job<T> {
             if attempt.read(|state| !state.errors.is_empty()) {
                 entity.steps().note_acting(attempt, seen, None).await?;
             }
-            let result = change(entity).await?;
-            if is_own {
-                run.discard_if_replayed(location)?;
+            if !is_own {
+                return change(entity).await;
             }
-            Ok(result)
+            let old_read = entity.observe(run.attempt.clone())?;
+            let result = change(entity).await;
+            if result.is_ok() || Execution::required()?.keeps_changes() {
+                run.discard_if_replayed(location, old_read).await?;
+            }
+            result
         });
         let updated = updated.await;
         run.or_abort(attempt.check_running()).await;
@@ -320,18 +329,27 @@ impl Run {
     }
 
     /// Rule W23: discards the changes of the running update if an earlier attempt has committed them.
-    fn discard_if_replayed(&self, location: &Location<'_>) -> Result<(), Error> {
+    ///
+    /// `old_read` is the number of the read that has given it an earlier state than the present one.
+    async fn discard_if_replayed(
+        &self,
+        location: &Location<'_>,
+        old_read: Option<u32>,
+    ) -> Result<(), Error> {
         let execution = Execution::required()?;
         let Some(mut draft) = execution.take_draft()? else {
             return Ok(());
         };
         let effects = Effects {
             changes: 1,
-            messages: draft.changes.edits.sends.len() as u32,
+            fingerprint: xxh3_64(location.to_string().as_bytes()),
         };
-        let fingerprint = xxh3_64(location.to_string().as_bytes());
         let mut steps = draft.steps(&self.shell.records);
-        if steps.reach_commit(&self.attempt, effects, fingerprint)? == Verdict::Commit {
+        if steps.reach_commit(&self.attempt, effects).await? == Verdict::Commit {
+            if old_read.is_some() {
+                let reason = "a new update has got the entity as an earlier attempt has read it; in parallel branches and in new code, use update_once";
+                return Err(self.attempt.halt_outdated(reason.to_owned(), old_read));
+            }
             execution.give_back(Some(Box::new(|| Ok(draft))));
         }
         Ok(())

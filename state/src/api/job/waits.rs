@@ -15,7 +15,7 @@ use super::options::{StepOptions, StepTry};
 use super::turns::Turn;
 use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
-use crate::format::position::Effects;
+use crate::engine::jobs::position::Effects;
 use crate::format::record::State;
 use crate::format::steps::Source;
 use crate::shell::transaction::steps::results::{Caller, Origin};

@@ -1,14 +1,38 @@
 //! [`Tracker`]: compares an attempt with the job's stored position (rules W23 and W26).
 //!
-//! An attempt *replays* until it reaches the last step or wait of its predecessors. They have committed all that it does before that.
+//! An attempt *replays* until it reaches that position. It gets the [`Reads`] of its predecessors, which have committed all that it does.
 
 use std::collections::BTreeMap;
 
-use crate::format::position::{Effects, Point, Position};
+use bytes::Bytes;
+
+use super::reads::{Observed, Reads};
+use crate::format::position::{Point, Position, Record};
 use crate::mutants::{Mutant, mutated};
 
-/// So many explicit commits after the last step or wait are recognised.
-const MAX_FINGERPRINTS: usize = 64;
+/// So many explicit commits before the first step or wait are recognised.
+const MAX_FIRST_COMMITS: usize = 64;
+/// So many of the last transactions that steps and waits have committed are recognised under another name.
+const MAX_CARRIED: usize = 16;
+
+/// What a transaction of a job's own code has changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub struct Effects {
+    /// The number of changes and messages.
+    pub changes: u32,
+    /// Equal transactions of two attempts have the same.
+    pub fingerprint: u64,
+}
+
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+impl Effects {
+    /// Those of a transaction that has at most read.
+    pub const NONE: Self = Self {
+        changes: 0,
+        fingerprint: 0,
+    };
+}
 
 /// What is stored of a step or a wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,8 +61,6 @@ pub(crate) struct Arrival<'a> {
     pub(crate) is_ordered: bool,
     /// Whether it waits for an event, in a job that has consumed events.
     pub(crate) takes_events: bool,
-    /// Whether the last step of the position has a result.
-    pub(crate) has_finished_step: bool,
 }
 
 /// What becomes of a transaction of the job's own code.
@@ -51,88 +73,91 @@ pub enum Verdict {
     Discard,
 }
 
-/// Why the owner ends an attempt, whatever the program does next.
+/// Why the owner fails an attempt, whatever the program does next. That uses up none.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Halt {
-    /// The position has changed, and the job runs again at once.
-    Rerun,
-    /// The attempt fails with this reason, and is not counted.
-    Fail(String),
+pub(crate) struct Halt {
+    pub(crate) reason: String,
+    /// The recorded read that the next attempt makes anew (rule W25).
+    pub(crate) outdated: Option<u32>,
+}
+
+impl From<String> for Halt {
+    fn from(reason: String) -> Self {
+        let outdated = None;
+        Self { reason, outdated }
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct Tracker {
+    pub(crate) reads: Reads,
     /// Whether all nodes keep positions up to date.
     is_enabled: bool,
     position: Position,
     is_changed: bool,
-    is_replaying: bool,
-    /// Whether the replay has passed the position's step.
-    has_passed_step: bool,
-    /// Whether the replay has passed an earlier use of the last point's name.
+    /// Whether the attempt has yet to reach the position's step or wait.
+    is_behind: bool,
+    /// Whether it has passed an earlier use of that name.
     has_passed_name: bool,
-    /// The effects of the explicit commits that were discarded since the last point that the replay has passed.
-    discarded: Effects,
+    /// Whether it has come to something new instead.
+    has_left: bool,
     /// The version of the job's code.
     version: u32,
-    /// The explicit commits of this attempt, and how many of them belong to the replay.
+    /// The explicit commits with changes, and the changes that have come with steps and waits, in this attempt.
     commits: u32,
-    replayed_commits: u32,
-    /// The explicit commits with effects since the last step or wait.
-    commits_since_point: usize,
-    /// The effects of all commits up to here, whichever attempt has made them.
-    committed: Effects,
-    /// The sum of the changes that have come with the steps and waits of this attempt.
-    carried: Effects,
+    carried: u32,
     has_read: bool,
-    /// For each step, its errors when it was last called. For each wait, how often it was called before.
+    /// For each step, its errors when it was last called.
     step_uses: BTreeMap<String, u32>,
-    wait_uses: BTreeMap<String, u32>,
-}
-
-/// Whether two names are the same apart from a number, like those of two rounds of a loop.
-fn are_rounds(first: &str, second: &str) -> bool {
-    let stem = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "");
-    let (stem, other) = (stem(first), stem(second));
-    stem == other && stem != first && stem != second
-}
-
-fn effects_at(point: Option<&Point>) -> Effects {
-    point.map_or(Effects::NONE, |point| point.effects)
+    /// The last call of each wait.
+    waits: BTreeMap<String, Point>,
 }
 
 impl Tracker {
-    pub(crate) fn new(position: Position) -> Self {
-        let last = position.last();
+    pub(crate) fn new(mut position: Position, records: Vec<Record>) -> Self {
+        let reads = Reads::new(records, position.outdated);
+        position.outdated = reads.outdated();
         Self {
+            reads,
             is_enabled: true,
-            is_replaying: last.is_some(),
-            replayed_commits: last.map_or(0, |point| point.commits),
-            committed: effects_at(last),
+            is_behind: position.point.is_some(),
             version: 1,
             position,
             ..Self::default()
         }
     }
 
-    pub(crate) fn position(&self) -> &Position {
-        &self.position
-    }
-
+    /// Whether earlier attempts have come further.
     pub(crate) fn is_replaying(&self) -> bool {
-        self.is_replaying
+        self.is_behind || self.reads.is_replaying() || self.commits < self.position.commits
     }
 
-    /// The position, if it has changed since this was last called.
+    /// The steps and waits at which the owner must see a replay arrive.
+    pub(crate) fn landmarks(&self) -> impl Iterator<Item = &Point> {
+        self.reads.ends().chain(&self.position.point)
+    }
+
+    /// The position, if it has changed since this was last called, or if records have yet to be stored with it.
     pub(crate) fn take_change(&mut self) -> Option<Position> {
-        (std::mem::take(&mut self.is_changed) && self.is_enabled).then(|| self.position.clone())
+        let is_changed = std::mem::take(&mut self.is_changed) || !self.reads.unstored().is_empty();
+        self.position.records = self.reads.rows();
+        (is_changed && self.is_enabled).then(|| self.position.clone())
     }
 
     pub(crate) fn declare_version(&mut self, version: u32) {
         self.version = version;
     }
 
-    /// The job's own code has read the entity, so it may continue from progress that it has saved there.
+    /// The job's own code reads something, to which the entity now has this `reply`.
+    pub(crate) fn observe(&mut self, key: u64, reply: Bytes) -> Observed {
+        let number = None;
+        match self.is_enabled {
+            true => self.reads.observe(key, reply),
+            false => Observed { reply, number },
+        }
+    }
+
+    /// The job's own code has read the entity. Before its first step or wait, it may then continue from progress that it has saved there.
     pub(crate) fn note_read(&mut self) {
         self.has_read = true;
     }
@@ -144,109 +169,113 @@ impl Tracker {
 
     /// Decides about the changes that a step or a wait would commit.
     pub(crate) fn arrive(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
+        let was_behind = self.is_behind;
         let was_parallel = self.position.is_parallel && arrival.is_ordered;
-        let mut verdict = self.compare(arrival, effects)?;
-        // Which of several parallel steps carries a change differs between attempts, and an earlier attempt may have held it back.
-        let has_repeated_all = self.position.carried.since(self.carried) == Effects::NONE;
-        if was_parallel && has_repeated_all && !self.is_replaying {
-            verdict = Verdict::Commit;
+        let mut point = self.count(arrival);
+        let is_new = !self.pass(&point, arrival.found)?
+            && match arrival.found {
+                Found::Nothing => true,
+                _ if was_behind => false,
+                Found::Shared => true,
+                // This attempt may have stored these.
+                Found::Begun => point.uses > 0,
+                Found::Outcome => point.uses > 0 && point.is_wait,
+                Found::Error => false,
+            };
+        if is_new && self.is_behind {
+            self.leave_path(Some(arrival), effects)?;
         }
-        self.carried.include(effects);
-        if verdict == Verdict::Commit && effects != Effects::NONE {
-            self.position.carried.include(effects);
+        point.commits = self.commits;
+        if point.is_wait {
+            self.waits.insert(point.name.clone(), point.clone());
+        }
+        // A new try may have another outcome, so all that follows is new.
+        let starts_over = arrival.found == Found::Begun && !was_parallel;
+        if starts_over {
+            self.position.commits = self.commits;
             self.is_changed = true;
         }
-        Ok(verdict)
-    }
-
-    fn compare(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
-        let name = arrival.name.to_owned();
-        let uses = match arrival.is_wait {
-            true => {
-                let uses = self.wait_uses.entry(name);
-                *uses.and_modify(|uses| *uses += 1).or_default()
-            }
-            false => {
-                self.step_uses.insert(name, arrival.errors);
-                arrival.errors
-            }
+        if (is_new || starts_over) && !arrival.is_parallel {
+            self.reads.skip_all(&point);
+        }
+        self.reads.end_segment(Some(&point));
+        self.reads.check_size()?;
+        // Which of several parallel steps carries a change differs between attempts, and an earlier attempt may have held it back.
+        let is_surplus = was_parallel && !self.is_behind && !self.has_changes_ahead();
+        let is_repeat = match is_new {
+            true => self.has_left && self.has_ahead(effects),
+            false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
-        let verdict = match arrival.found {
-            found if self.is_replaying => {
-                let is_last = self.pass(arrival.name, arrival.is_wait, uses, found);
-                match found {
-                    // A new try may have another outcome, so all that follows is new.
-                    Found::Begun => self.end_replay(),
-                    Found::Nothing if !is_last => {
-                        let verdict = self.leave_path(Some(arrival), effects)?;
-                        return Ok(self.move_on(arrival, uses, verdict, effects));
-                    }
-                    _ => return Ok(Self::repeated()),
-                }
-                Self::repeated()
-            }
-            Found::Nothing | Found::Shared => Verdict::Commit,
-            // This attempt may have stored these.
-            Found::Begun if uses > 0 => Verdict::Commit,
-            Found::Outcome if uses > 0 && arrival.is_wait => Verdict::Commit,
-            Found::Begun | Found::Error | Found::Outcome => Self::repeated(),
-        };
-        Ok(self.move_on(arrival, uses, verdict, effects))
+        self.carry(effects, is_repeat);
+        if !self.is_behind {
+            self.move_on(arrival, point);
+        }
+        Ok(match is_repeat {
+            true => Verdict::Discard,
+            false => Verdict::Commit,
+        })
     }
 
     /// A step inside a race or another step is called, or a result is read. That can end the replay, but is no new position.
-    pub(crate) fn visit(&mut self, step: &str, errors: u32, found: Found) {
-        if self.is_replaying {
-            self.pass(step, false, errors, found);
-            if found == Found::Begun {
-                self.end_replay();
-                self.position.commits.clear();
-            }
-        }
+    pub(crate) fn visit(&mut self, step: &str, errors: u32, found: Found) -> Result<(), Halt> {
+        self.pass(&self.step(step, errors), found).map(drop)
     }
 
     /// A step has won a race, or has run with a permit. So the job has come that far without calling it here.
     pub(crate) fn note_finished(&mut self, step: &str) {
-        if !self.is_replaying {
-            self.move_to(step, false, 0);
+        if !self.is_behind {
+            let point = self.step(step, 0);
+            self.reads.end_segment(Some(&point));
+            self.move_to(point);
         }
     }
 
-    /// The attempt ends for this wait. If nothing else is pending, the job has no other branch left.
-    pub(crate) fn suspend(&mut self, wait: &str, is_alone: bool) {
-        self.end_replay();
-        self.move_to(wait, true, self.wait_uses.get(wait).copied().unwrap_or(0));
-        if is_alone {
-            let position = &mut self.position;
-            position.step = position.parallel_step.take().or(position.step.take());
-            self.is_changed |= std::mem::take(&mut position.is_parallel);
+    /// The attempt ends for this wait, and nothing else is pending. So the job has no other branch left.
+    pub(crate) fn suspend(&mut self, wait: &str) {
+        if let Some(point) = self.waits.get(wait).filter(|_| !self.is_behind).cloned() {
+            self.move_to(point);
+            self.is_changed |= self.position.is_parallel || self.has_changes_ahead();
+            (self.position.is_parallel, self.position.carried) = (false, self.carried);
         }
     }
 
-    /// Decides about an explicit commit. Equal commits of two attempts have the same `fingerprint`.
-    pub(crate) fn commit(&mut self, effects: Effects, fingerprint: u64) -> Verdict {
-        self.commits = self.commits.saturating_add(1);
+    /// Decides about an explicit commit. `is_parallel` says whether a step or a wait runs or is pending.
+    pub(crate) fn commit(&mut self, effects: Effects, is_parallel: bool) -> Result<Verdict, Halt> {
         if effects == Effects::NONE {
-            return Verdict::Commit;
+            return Ok(Verdict::Commit);
         }
-        if self.commits <= self.replayed_commits && !mutated(Mutant::ReplayedCommitRepeats) {
-            self.discarded.include(effects);
-            return Verdict::Discard;
+        self.commits = self.commits.saturating_add(1);
+        if self.position.point.is_none() {
+            return Ok(self.commit_before_steps(effects.fingerprint));
         }
-        self.committed.include(effects);
-        if self.is_replaying {
-            return Verdict::Commit;
+        self.reads.pass_commit()?;
+        let must_arrive = self.is_behind && !self.is_unordered() && !self.has_new_version();
+        let is_repeat = must_arrive || self.commits <= self.position.commits;
+        if is_repeat && !mutated(Mutant::ReplayedCommitRepeats) {
+            return Ok(Verdict::Discard);
         }
-        let (earlier, index) = (&mut self.position.commits, self.commits_since_point);
-        self.commits_since_point += 1;
+        self.reads.end_segment(None);
+        self.reads.check_size()?;
+        if !self.is_behind && !mutated(Mutant::LastCommitRepeats) {
+            self.keep_refreshed();
+            self.position.commits = self.commits;
+            self.position.is_parallel |= is_parallel;
+            self.is_changed = true;
+        }
+        Ok(Verdict::Commit)
+    }
+
+    /// A job that has had no step or wait reads the present entity. So it may continue from saved progress.
+    fn commit_before_steps(&mut self, fingerprint: u64) -> Verdict {
+        let (earlier, index) = (&mut self.position.fingerprints, self.commits as usize - 1);
         let resumes = self.has_read && !mutated(Mutant::SavedProgressDiscarded);
         if resumes && !earlier.is_empty() {
             return Verdict::Commit;
         }
-        if earlier.get(index) == Some(&fingerprint) && !mutated(Mutant::LastCommitRepeats) {
+        if earlier.get(index) == Some(&fingerprint) && !mutated(Mutant::FirstCommitRepeats) {
             return Verdict::Discard;
         }
-        if index < MAX_FINGERPRINTS {
+        if index < MAX_FIRST_COMMITS {
             earlier.truncate(index);
             earlier.push(fingerprint);
             self.is_changed = true;
@@ -256,177 +285,157 @@ impl Tracker {
 
     /// The job is about to end, with a transaction that has these effects.
     pub(crate) fn end(&mut self, effects: Effects) -> Result<(), Halt> {
-        let is_in_doubt = self.discarded != Effects::NONE || effects.messages > 0;
-        if self.is_replaying && is_in_doubt {
-            self.leave_path(None, effects)?;
-        }
-        Ok(())
-    }
-
-    fn repeated() -> Verdict {
-        match mutated(Mutant::ReplayedChangeRepeats) {
-            true => Verdict::Commit,
-            false => Verdict::Discard,
+        match self.is_behind && !mutated(Mutant::EarlyEndUnnoticed) {
+            true => self.leave_path(None, effects),
+            false => Ok(()),
         }
     }
 
-    /// Compares a step or a wait with the position. Returns whether it is the last point, which ends the replay.
-    fn pass(&mut self, name: &str, is_wait: bool, uses: u32, found: Found) -> bool {
-        let Position { step, wait, .. } = &self.position;
-        let own = if is_wait { wait } else { step };
-        let Some(point) = own.as_ref().filter(|point| point.name == name) else {
-            return false;
-        };
+    fn step(&self, name: &str, uses: u32) -> Point {
+        Point {
+            name: name.to_owned(),
+            is_wait: false,
+            uses,
+            commits: self.commits,
+        }
+    }
+
+    /// Counts a call of a step or a wait.
+    fn count(&mut self, arrival: &Arrival) -> Point {
+        let mut point = self.step(arrival.name, arrival.errors);
+        if arrival.is_wait {
+            let last = self.waits.get(arrival.name);
+            (point.is_wait, point.uses) = (true, last.map_or(0, |last| last.uses + 1));
+        } else {
+            self.step_uses.insert(point.name.clone(), point.uses);
+        }
+        point
+    }
+
+    /// Compares a call with those of earlier attempts. Returns whether it is that of the position.
+    fn pass(&mut self, call: &Point, found: Found) -> Result<bool, Halt> {
+        let is_same = |point: &Point| point.name == call.name && point.is_wait == call.is_wait;
         // The errors of a step that was repeated at once are not stored (rule W6).
-        let is_reached = uses >= point.uses || !(is_wait || found == Found::Error);
-        if !is_wait && wait.is_some() {
-            (self.has_passed_step, self.discarded) = (true, Effects::NONE);
-            return false;
+        let is_last_use = !call.is_wait && found != Found::Error;
+        let is_reached = |point: &Point| is_same(point) && (is_last_use || call.uses >= point.uses);
+        self.reads.pass(&call.name, is_reached)?;
+        let point = self.position.point.as_ref().filter(|_| self.is_behind);
+        self.has_passed_name |= point.is_some_and(is_same);
+        let reached = point.filter(|point| is_reached(point));
+        // New code may have added or removed a commit.
+        if let Some(point) = reached.filter(|_| !self.position.is_parallel) {
+            self.commits = point.commits;
         }
-        self.has_passed_name = true;
-        if is_reached {
-            self.end_replay();
-        }
-        is_reached
+        self.is_behind &= reached.is_none() && found != Found::Begun;
+        Ok(reached.is_some())
     }
 
-    fn end_replay(&mut self) {
-        self.is_replaying = false;
-        self.commits = self.commits.max(std::mem::take(&mut self.replayed_commits));
+    /// Counts the changes that have come with a step or a wait.
+    fn carry(&mut self, effects: Effects, is_repeat: bool) {
+        let position = &mut self.position;
+        if position.point.is_none() && self.carried == 0 {
+            position.fingerprints.clear();
+        }
+        self.carried = self.carried.saturating_add(effects.changes);
+        if effects != Effects::NONE && !is_repeat {
+            position.carried = position.carried.saturating_add(effects.changes);
+            if position.fingerprints.len() >= MAX_CARRIED {
+                position.fingerprints.remove(0);
+            }
+            position.fingerprints.push(effects.fingerprint);
+            self.is_changed = true;
+        }
     }
 
-    fn move_on(
-        &mut self,
-        arrival: &Arrival,
-        uses: u32,
-        verdict: Verdict,
-        effects: Effects,
-    ) -> Verdict {
-        if verdict == Verdict::Commit {
-            self.committed.include(effects);
+    /// Whether steps or waits of earlier attempts have committed changes that this one has not passed.
+    fn has_changes_ahead(&self) -> bool {
+        self.carried < self.position.carried
+    }
+
+    /// Whether these changes are among them.
+    fn has_ahead(&self, effects: Effects) -> bool {
+        self.has_changes_ahead() && self.position.fingerprints.contains(&effects.fingerprint)
+    }
+
+    fn is_unordered(&self) -> bool {
+        self.position.is_parallel || self.has_passed_name
+    }
+
+    fn has_new_version(&self) -> bool {
+        self.version > self.position.version
+    }
+
+    fn keep_refreshed(&mut self) {
+        if self.reads.keep_refreshed() {
+            self.position.outdated = None;
         }
+    }
+
+    fn move_on(&mut self, arrival: &Arrival, point: Point) {
+        self.keep_refreshed();
         // Of parallel steps, the first one stays the position. A replay reaches it before the others.
-        if !arrival.is_parallel {
-            self.move_to(arrival.name, arrival.is_wait, uses);
-        } else if !arrival.is_wait {
-            let point = Some(self.point(arrival.name, uses));
-            self.is_changed |= point != self.position.parallel_step;
-            self.position.parallel_step = point;
+        if !arrival.is_parallel || self.position.point.is_none() {
+            self.move_to(point);
         }
         if arrival.is_parallel || !arrival.is_ordered {
             self.is_changed |= !std::mem::replace(&mut self.position.is_parallel, true);
         }
-        verdict
     }
 
-    fn point(&self, name: &str, uses: u32) -> Point {
-        Point {
-            name: name.to_owned(),
-            uses,
-            commits: self.commits,
-            effects: self.committed,
-        }
+    fn move_to(&mut self, point: Point) {
+        let position = &mut self.position;
+        self.is_changed |=
+            position.point.as_ref() != Some(&point) || position.version != self.version;
+        position.commits = position.commits.max(self.commits);
+        (position.point, position.version) = (Some(point), self.version);
     }
 
-    fn move_to(&mut self, name: &str, is_wait: bool, uses: u32) {
-        let point = Some(self.point(name, uses));
-        let mut position = self.position.clone();
-        match is_wait {
-            true => position.wait = point,
-            false => (position.step, position.wait, position.parallel_step) = (point, None, None),
-        }
-        position.commits.clear();
-        (position.version, position.checks_step) = (self.version, false);
-        self.is_changed |= position != self.position;
-        (self.position, self.commits_since_point) = (position, 0);
-    }
-
-    /// The replay has come to something new, or without an `arrival` to the job's end. Its code or its data must have changed.
-    fn leave_path(&mut self, arrival: Option<&Arrival>, effects: Effects) -> Result<Verdict, Halt> {
-        let Position { step, wait, .. } = &self.position;
-        let is_unordered = arrival.is_some_and(|arrival| {
-            let is_parallel = self.position.is_parallel || arrival.is_parallel;
-            is_parallel || !arrival.is_ordered || self.has_passed_name
-        });
-        if is_unordered && self.discarded == Effects::NONE {
-            self.end_replay();
-            return Ok(Verdict::Commit);
-        }
-        let missed = step.as_ref().filter(|_| !self.has_passed_step);
-        // A page has had the step's result, so the program may have passed the step without telling.
-        if missed.is_some() && wait.is_some() && !self.position.checks_step {
-            self.position.checks_step = true;
-            return Err(Halt::Rerun);
-        }
-        let passed = step.as_ref().filter(|_| self.has_passed_step);
-        // The replay may have repeated any of these.
-        let earlier = effects_at(self.position.last()).since(effects_at(passed));
-        let last = self.position.last().map_or("", |point| &point.name);
-        let mut is_next_round = false;
-        if let Some(arrival) = arrival {
-            let may_skip_events = arrival.takes_events && !mutated(Mutant::NewWaitTakesEvents);
-            if self.version > self.position.version && !may_skip_events {
-                // If the new code has removed the wait, one write may combine a change before it with one after it.
-                let is_repeat = effects.since(earlier) == Effects::NONE
-                    && (missed.is_some() || effects.changes == 0);
-                if !is_repeat && earlier.messages > 0 && effects.messages > 0 {
-                    return Err(Halt::Fail(doubtful_message(last)));
-                }
-                // The explicit commits that the old code has made before its position are still discarded.
-                self.is_replaying = false;
-                return Ok(match is_repeat {
-                    true => Verdict::Discard,
-                    false => Verdict::Commit,
-                });
+    /// The replay has come to something new, or without an `arrival` to the job's end. Fails unless rule W26 allows that.
+    fn leave_path(&mut self, arrival: Option<&Arrival>, effects: Effects) -> Result<(), Halt> {
+        let is_unordered = self.is_unordered()
+            || arrival.is_some_and(|arrival| arrival.is_parallel || !arrival.is_ordered);
+        if let Some(missed) = self.position.point.as_ref().filter(|_| !is_unordered) {
+            let what = if missed.is_wait { "wait" } else { "step" };
+            let missed = format!(
+                "the job has not reached its stored {what} {:?}",
+                missed.name
+            );
+            let takes_events = arrival.is_some_and(|arrival| arrival.takes_events)
+                && !mutated(Mutant::NewWaitTakesEvents);
+            if self.reads.is_refreshing() {
+                return Err(format!("{OTHER_PATH}: {missed}; {READ_AGAIN}").into());
             }
-            if let Some(missed) =
-                missed.filter(|_| !is_unordered && !mutated(Mutant::RenamedStepRunsAgain))
-            {
-                is_next_round = are_rounds(&missed.name, arrival.name);
-                let was_between_steps = wait.is_none() && arrival.has_finished_step;
-                if may_skip_events || !(self.has_read && (is_next_round || was_between_steps)) {
-                    return Err(Halt::Fail(missed_step(&missed.name, arrival)));
-                }
+            if takes_events || !(self.has_new_version() || mutated(Mutant::RenamedStepRunsAgain)) {
+                return Err(format!("{missed}, {}", harm(arrival)).into());
+            }
+            // The job's end cannot discard its changes.
+            let is_known = arrival.is_some() && self.has_ahead(effects);
+            if effects != Effects::NONE && self.has_changes_ahead() && !is_known {
+                return Err(format!("{missed}, {DOUBTFUL_CHANGE}").into());
             }
         }
-        let sends = self.discarded.messages > 0 || effects.messages > 0;
-        if sends && earlier.messages > 0 && !is_next_round {
-            return Err(Halt::Fail(doubtful_message(last)));
-        }
-        if missed.is_some() {
-            self.position.step = None;
-        }
-        self.position.wait = None;
-        self.position.commits.clear();
-        if self.discarded != Effects::NONE && !mutated(Mutant::DiscardedCommitLost) {
-            return Err(Halt::Rerun);
-        }
-        self.end_replay();
-        Ok(Verdict::Commit)
+        (self.is_behind, self.has_left) = (false, true);
+        Ok(())
     }
 }
 
-fn missed_step(missed: &str, arrival: &Arrival) -> String {
-    let (what, harm) = match arrival.is_wait {
-        true => ("wait", "lose an event"),
-        false => ("step", "repeat an action"),
+const OTHER_PATH: &str =
+    "the entity has changed since the job read it, and the new value leads to another path";
+const READ_AGAIN: &str = "read it again just before you change it, or use update_once";
+const DOUBTFUL_CHANGE: &str = "so its change outside a step may have been made before; keep the old path for jobs of the old version";
+
+fn harm(arrival: Option<&Arrival>) -> String {
+    let harm = match arrival {
+        Some(new) if new.is_wait => format!("the new wait {:?} could lose an event", new.name),
+        Some(new) => format!("the new step {:?} could repeat an action", new.name),
+        None => "its end could leave work undone".to_owned(),
     };
-    let version = match arrival.takes_events {
+    let version = match arrival.is_some_and(|arrival| arrival.takes_events) {
         true => "raise the job's version and keep the old wait for jobs of the old version",
         false => "raise the job's version",
     };
     format!(
-        "the job has not reached its stored step {missed:?}, and the new {what} {:?} could {harm}; \
-         after a change of the code, restore the old names or {version}; \
-         if the job's path depends on its entity, read that in a step such as update_once",
-        arrival.name
-    )
-}
-
-fn doubtful_message(missed: &str) -> String {
-    format!(
-        "the job no longer reaches {missed:?}, so its message outside a step may have been sent before; \
-         after a change of the code, keep the old path for jobs of the old version; \
-         if the job's path depends on its entity, read that in a step such as update_once"
+        "and {harm}; after a change of the code, restore the old names or {version}; \
+         if the job's path depends on the time, on chance or on anything outside its entity, get that in a step"
     )
 }

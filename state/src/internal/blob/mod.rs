@@ -22,10 +22,10 @@ use http::Response;
 use crate::api::collections::Readable;
 use crate::api::entities::Entities;
 pub use crate::engine::jobs::attempt::Due;
-pub use crate::engine::jobs::position::Verdict;
+pub use crate::engine::jobs::position::{Effects, Verdict};
+pub use crate::engine::jobs::reads::Observed;
 pub use crate::engine::jobs::record::Failed;
 pub use crate::engine::jobs::tries::Plan;
-pub use crate::format::position::Effects;
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
@@ -42,7 +42,7 @@ use crate::shell::node::MAX_HOLD;
 pub use crate::shell::records::cycles::Calling;
 pub use crate::shell::registry::{Background, Pace};
 use crate::shell::transaction::access::{self, Reader};
-pub use crate::shell::transaction::attempt::Attempt;
+pub use crate::shell::transaction::attempt::{Attempt, digest};
 pub use crate::shell::transaction::changes::JobChange;
 pub use crate::shell::transaction::steps::replay::Outcomes;
 pub use crate::shell::transaction::steps::results::{Caller, InTurn, Origin, Step};
@@ -54,7 +54,7 @@ pub use crate::wire::causes::{Cause, DerivedCall, Provenance};
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer, RejectedBy, Unhandled};
 pub use locked::Blob;
-pub use steps::{checked_limit, job_outcome};
+pub use steps::{bounds, checked_limit, job_outcome};
 pub use tail::{LogCursor, LogPage};
 pub use terms::OnIndex;
 

@@ -16,8 +16,10 @@ use crate::format::tickets::TicketState;
 use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
+use crate::types::items::Items;
 use crate::types::retry::JobOutcome;
 use crate::types::step_limit::{Limit, LimitNumbers};
+use crate::wire::encode;
 use crate::wire::limits::LimitCall;
 
 fn stored(data: Bytes) -> State {
@@ -25,6 +27,11 @@ fn stored(data: Bytes) -> State {
         version: BYTES_VERSION,
         data,
     }
+}
+
+/// Tells a read of up to `limit` of these rows from others.
+pub fn bounds(items: &Items, limit: usize) -> Bytes {
+    encode(&items.bounds(limit))
 }
 
 /// A limit whose name and numbers come from a request.
@@ -105,14 +112,13 @@ impl Blob {
         self.steps().reach_wait(job, name, awaited, effects).await
     }
 
-    /// Decides about the changes of an explicit commit. Equal commits of two attempts have the same `fingerprint`.
-    pub fn reach_commit(
+    /// Decides about the changes of an explicit commit.
+    pub async fn reach_commit(
         &mut self,
         job: &Attempt,
         effects: Effects,
-        fingerprint: u64,
     ) -> Result<Verdict, Error> {
-        self.steps().reach_commit(job, effects, fingerprint)
+        self.steps().reach_commit(job, effects).await
     }
 
     /// Begins a try of a step, unless it has an outcome or has to wait.

@@ -15,12 +15,12 @@ use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
 use crate::engine::jobs::attempt::AttemptState;
-use crate::engine::jobs::position::{Halt, Tracker};
+use crate::engine::jobs::position::{Effects, Halt, Tracker};
 use crate::engine::jobs::record::{Failed, JobRecord};
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
-use crate::format::position::{Effects, Position};
+use crate::format::position::{POSITION, Position, records_of};
 use crate::format::record::{Content, RecordKey};
 use crate::format::steps::{IMPORT_MAP, Progress, RESUMED, RETRY, SEED};
 use crate::format::tickets::{Failures, TicketState};
@@ -62,7 +62,7 @@ struct Run<'a> {
 /// What the owner commits to a job's entity by itself.
 enum Change {
     Wake,
-    Rerun,
+    SetOutdated(Option<u32>),
     /// The record says why.
     Fail(Progress),
     Suspend(Option<Failures>),
@@ -80,7 +80,7 @@ impl Change {
         steps.writer.changes.attempt = Some(attempt.id);
         match self {
             Self::Wake => steps.writer.renew_job(job, None),
-            Self::Rerun => steps.rerun(attempt).await?,
+            Self::SetOutdated(read) => steps.set_outdated(attempt, read).await?,
             Self::Fail(progress) => {
                 let reason = progress.error.unwrap_or_default();
                 if !steps.fail_job(job, &reason).await? {
@@ -179,6 +179,11 @@ impl Run<'_> {
         records.snapshot(self.owned, &self.entity).await.ok()
     }
 
+    /// Whether the record is that of a wait. The job then gets a new id before it runs.
+    fn is_waiting(&self) -> bool {
+        self.record.hold.key.key_type() == Some(KeyType::Waiting)
+    }
+
     fn delete(&self) -> Option<()> {
         self.write(None)
     }
@@ -243,21 +248,33 @@ impl Run<'_> {
             resumed,
             is_upgraded,
         );
-        if position.as_ref().is_some_and(|it| !it.commits.is_empty()) {
+        let has_saved_progress = |it: &Position| it.point.is_none() && !it.fingerprints.is_empty();
+        if position.as_ref().is_some_and(has_saved_progress) {
             cause = cause.without_ordinals();
         }
-        let stored = Stored::new(has_rows, self.scheduler.further_pages.clone());
-        let stored = stored.with(seed, position.as_ref());
-        // A node of the last release would continue the job, and leave its position behind.
+        let mut stored = Stored::new(has_rows, self.scheduler.further_pages.clone());
+        (stored.seed, stored.has_position) = (seed, position.is_some());
+        stored.records = records_of(resumed);
+        if failure.is_some() {
+            let of_job = reader.job_json::<Position>(name, POSITION).await?;
+            stored.other_records = of_job.map_or(0, |it| it.records);
+        }
+        let is_half_imported =
+            content.head().maps.contains_key(IMPORT_MAP) && !mutated(Mutant::HalfImportedJobRuns);
         let tracker = match position {
+            _ if is_half_imported || self.is_waiting() => Tracker::default(),
+            // A node of the last release would continue the job, and leave its position behind.
             None if !is_upgraded => Tracker::default(),
-            position => Tracker::new(position.unwrap_or_default()),
+            position => {
+                let position = position.unwrap_or_default();
+                let records = reader.read_records(name, &stored.records, position.records);
+                Tracker::new(position, records.await?)
+            }
         };
+        tracker.landmarks().for_each(|point| stored.withhold(point));
         let job = self
             .read()
             .ok_or_else(|| self.scheduler.custody.unavailable())?;
-        let is_half_imported =
-            content.head().maps.contains_key(IMPORT_MAP) && !mutated(Mutant::HalfImportedJobRuns);
         let attempt = Attempt {
             name: name.clone(),
             number: job.attempt(),
@@ -276,7 +293,7 @@ impl Run<'_> {
 
     async fn advance(&self, guard: &ShardGuard, attempt: Attempt) -> Option<()> {
         let progress = self.read()?.progress;
-        if self.record.hold.key.key_type() == Some(KeyType::Waiting) {
+        if self.is_waiting() {
             return self.replace(&attempt, Change::Wake).await;
         }
         if progress.is_final {
@@ -308,10 +325,12 @@ impl Run<'_> {
             _ = attempt.reach_end(Effects::NONE);
         }
         let ended = match attempt.read(|state| state.halted().cloned()) {
-            Some(Halt::Rerun) if ended.is_some() => {
-                return self.replace(&attempt, Change::Rerun).await;
+            Some(Halt { reason, outdated }) if ended.is_some() => {
+                if attempt.read(|state| state.tracker.reads.rows() > 0) {
+                    self.apply(&attempt, Change::SetOutdated(outdated)).await?;
+                }
+                Some(Err(reason))
             }
-            Some(Halt::Fail(reason)) => ended.and(Some(Err(reason))),
             _ => ended,
         };
         match ended {

@@ -7,6 +7,8 @@ use bytes::{Buf, Bytes};
 use funk::OwnedShard;
 use funk::internal::lock;
 use futures_util::future::try_join_all;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::attempt::Attempt;
 use super::changes::Changes;
@@ -14,6 +16,7 @@ use crate::engine::Hold;
 use crate::engine::rows::{Outgoing, Row};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
+use crate::format::position::READS;
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::repeat::Rule;
 use crate::later;
@@ -53,14 +56,27 @@ pub(crate) struct Address<'a> {
 
 pub(crate) trait Read {
     fn reader(&self) -> Reader<'_>;
+
+    /// The attempt whose own code is reading, if any.
+    fn job(&self) -> Option<&Attempt> {
+        None
+    }
+
+    /// What the caller is to get in place of the `present` reply to a question (rule W23).
+    fn observed<R: Serialize + DeserializeOwned>(&self, question: impl Serialize, present: R) -> R {
+        match self.job() {
+            Some(job) => job.observe_as(&question, present),
+            None => present,
+        }
+    }
 }
 
-pub(crate) trait Write {
+pub(crate) trait Write: Read {
     fn writer(&mut self) -> Writer<'_>;
 }
 
-/// Which entries of a log to read.
-#[derive(Clone, Copy)]
+/// Which entries of a log to read. Its hash is stored (rule W23).
+#[derive(Clone, Copy, Serialize)]
 pub(crate) enum Span {
     From(u64, usize),
     Before(u64, usize),
@@ -166,7 +182,7 @@ impl<'a> Reader<'a> {
         Ok(Vec::new())
     }
 
-    /// Under the lock: the rows of a map from an item on, and whether they have reached `max_bytes`, so that more may follow.
+    /// Under the lock: the rows of a job's map from an item on, without its reads, and whether they have reached `max_bytes`, so that more may follow.
     pub(super) async fn page(
         &self,
         name: &str,
@@ -176,7 +192,10 @@ impl<'a> Reader<'a> {
         let Some(map) = self.head.maps.get(name) else {
             return Ok(Default::default());
         };
-        let range = Items::all().from(from).keys(Owner::of(self.key), map.id);
+        let range = Items::all()
+            .from(from)
+            .before(READS)
+            .keys(Owner::of(self.key), map.id);
         let scan = Scan::new(self.owned.shard, range, usize::MAX);
         let mut rows = self.rows(scan, self.layers(false), max_bytes).await?;
         let mut bytes = 0;

@@ -3,16 +3,21 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::{Buf, Bytes};
 use funk::internal::lock;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::stored::Stored;
 use crate::engine::jobs::attempt::AttemptState;
 #[cfg(feature = "http")]
 use crate::engine::jobs::attempt::Due;
-use crate::engine::jobs::position::{Found, Halt, Tracker};
+use crate::engine::jobs::position::{Effects, Found, Halt, Tracker};
+use crate::engine::jobs::reads::Observed;
 use crate::engine::jobs::record::Failed;
-use crate::format::position::Effects;
+use crate::format::record::State;
 use crate::format::steps::{order_item, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
@@ -21,6 +26,7 @@ use crate::types::ids::JobId;
 use crate::types::limits::MAX_NAME_BYTES;
 use crate::types::step_limit::Limit;
 use crate::wire::causes::Cause;
+use crate::wire::encode;
 
 /// The longest sleep until a deadline. Deadlines follow the wall clock, which can be stepped, as when a test skips time.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
@@ -184,27 +190,69 @@ impl Attempt {
         self.read(|state| state.halted().map(error_of).map_or(Ok(()), Err))
     }
 
-    /// Ends the attempt with a failure that uses up none, whatever the program does next. Returns the error for the program.
-    pub fn halt(&self, reason: String) -> Error {
-        let why = Halt::Fail(reason);
+    /// Rule W25: ends the attempt with a failure that uses up none, whatever the program does next. Returns the error for the program.
+    ///
+    /// The next attempt makes the recorded read with the number `outdated` anew.
+    pub fn halt_outdated(&self, reason: String, outdated: Option<u32>) -> Error {
+        let why = Halt { reason, outdated };
         let error = error_of(&why);
         self.update(|state| state.halt(why));
         error
     }
 
-    /// The job's own code has read the entity (rule W23).
+    /// Whether earlier attempts have come further (rule W23).
+    pub fn is_replaying(&self) -> bool {
+        self.read(|state| state.tracker.is_replaying())
+    }
+
+    /// What the job's own code is to get in place of the entity's `present` reply to a question (rule W23).
+    pub fn observe(&self, question: &impl Serialize, present: Bytes) -> Observed {
+        self.update(|state| state.tracker.observe(digest(question), present))
+    }
+
+    /// [`observe`](Self::observe) for any reply.
+    pub fn observe_as<R: Serialize + DeserializeOwned>(
+        &self,
+        question: &impl Serialize,
+        present: R,
+    ) -> R {
+        let reply = self.observe(question, encode(&present)).reply;
+        postcard::from_bytes(&reply).unwrap_or(present)
+    }
+
+    /// [`observe`](Self::observe) for the entity's state. The reply has no length, which would hide that two states begin alike.
+    pub(crate) fn observe_state(&self, present: Option<&State>) -> (Option<State>, Option<u32>) {
+        let present = present.map(|it| [&it.version.to_be_bytes(), &it.data[..]].concat());
+        let Observed { mut reply, number } =
+            self.observe(&"state", present.unwrap_or_default().into());
+        let version = reply.try_get_u32().ok();
+        let data = reply;
+        (version.map(|version| State { version, data }), number)
+    }
+
+    /// The job's own code has read the entity, and may continue from saved progress (rule W23).
     pub fn note_read(&self) {
         self.update(|state| state.tracker.note_read());
     }
 
-    /// The job's own code asks for a commit, but has no transaction (rule W23).
-    pub fn note_empty_commit(&self) {
-        self.update(|state| state.tracker.commit(Effects::NONE, 0));
+    /// The number of the job's rows with recorded reads.
+    pub(super) fn count_records(&self) -> usize {
+        let own = self.read(|state| state.tracker.reads.rows());
+        own as usize + lock(&self.stored).other_records as usize
+    }
+
+    /// Whether the program has got the results that its pages lack.
+    pub(super) fn has_used_withheld_steps(&self) -> bool {
+        let steps = &mut lock(&self.stored).withheld_steps;
+        let is_used = |step: &mut String| self.read(|state| state.is_used(step));
+        while steps.pop_if(is_used).is_some() {}
+        steps.is_empty()
     }
 
     /// The job has read the stored result of a step, in place of calling the step (rule W26).
     pub(crate) fn note_result_read(&self, step: &str) {
-        self.update(|state| state.tracker.visit(step, 0, Found::Outcome));
+        // An error halts the attempt.
+        _ = self.track(|tracker| tracker.visit(step, 0, Found::Outcome));
     }
 
     /// Call it before the job ends, with the effects of its last transaction (rule W23).
@@ -315,11 +363,13 @@ impl Attempt {
 }
 
 fn error_of(why: &Halt) -> Error {
-    let reason = match why {
-        Halt::Rerun => "this attempt has taken another path than the last one; the job runs again",
-        Halt::Fail(reason) => reason,
-    };
-    Error::new(ErrorKind::Cancelled, reason)
+    Error::new(ErrorKind::Cancelled, &why.reason)
+}
+
+/// A hash that may be stored.
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub fn digest(value: &impl Serialize) -> u64 {
+    xxh3_64(&encode(value))
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), Error> {

@@ -7,10 +7,8 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::format::position::Position;
-use crate::format::steps::{
-    STEP, error_rows, error_rows_of, event_row, signal_row, step_row, wait_row,
-};
+use crate::format::position::Point;
+use crate::format::steps::{STEP, error_rows, error_rows_of};
 use crate::mutants::{Mutant, mutated};
 
 /// How many pages the attempts of one node get beyond the first of each. That is about 128 MiB.
@@ -28,13 +26,17 @@ pub(crate) struct Stored {
     /// Whether the attempt has found the row `unmarked` (rule W18).
     pub(super) is_unmarked: bool,
     /// Set once it has been read.
-    pub(super) seed: Option<Bytes>,
+    pub(crate) seed: Option<Bytes>,
     /// Whether the row of the attempt's position is known to exist.
-    pub(super) has_position: bool,
-    /// The outcomes that no page has, so that the owner learns when the program reaches its position (rule W23).
-    withheld: Vec<String>,
-    /// The step among these.
-    pub(super) withheld_step: Option<String>,
+    pub(crate) has_position: bool,
+    /// Begins the rows with the attempt's records (rule W23).
+    pub(crate) records: String,
+    /// For the handler of a failure, the number of the job's own such rows.
+    pub(crate) other_records: u32,
+    /// The names whose outcomes no page has, so that the owner sees the program arrive there (rule W23).
+    withheld: BTreeSet<String>,
+    /// The steps among these that the attempt may have yet to call.
+    pub(super) withheld_steps: Vec<String>,
     further_pages: Arc<Semaphore>,
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -49,34 +51,25 @@ impl Stored {
             is_unmarked: false,
             seed: None,
             has_position: false,
-            withheld: Vec::new(),
-            withheld_step: None,
+            records: String::new(),
+            other_records: 0,
+            withheld: BTreeSet::new(),
+            withheld_steps: Vec::new(),
             further_pages,
             permits: Vec::new(),
         }
     }
 
-    /// Adds the rows that were read before the attempt.
-    pub(crate) fn with(mut self, seed: Option<Bytes>, position: Option<&Position>) -> Self {
-        (self.seed, self.has_position) = (seed, position.is_some());
-        let Some(position) = position else {
-            return self;
-        };
-        if let Some(wait) = &position.wait {
-            self.withheld = [signal_row, event_row, wait_row]
-                .map(|row| row(&wait.name))
-                .into();
+    pub(crate) fn withhold(&mut self, point: &Point) {
+        self.withheld.insert(point.name.clone());
+        if !point.is_wait {
+            self.withheld_steps.push(point.name.clone());
         }
-        if position.wait.is_none() || position.checks_step {
-            self.withheld_step = position.step.as_ref().map(|step| step.name.clone());
-            self.withheld
-                .extend(self.withheld_step.as_deref().map(step_row));
-        }
-        self
     }
 
     pub(super) fn withholds(&self, item: &str) -> bool {
-        self.withheld.iter().any(|own| own == item)
+        item.split_once('/')
+            .is_some_and(|(_, name)| self.withheld.contains(name))
     }
 
     pub(super) fn add(&mut self, item: impl AsRef<[u8]>) {

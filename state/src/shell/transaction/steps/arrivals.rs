@@ -1,12 +1,10 @@
 //! Finds out what is stored of a step or a wait that the job's own code reaches (rules W23 and W26).
 
-use super::position::position_row;
+use super::Steps;
 use super::results::Caller;
 use super::waits::{Awaited, pending_wait};
-use super::{Steps, json};
-use crate::engine::jobs::position::{Arrival, Found, Verdict};
+use crate::engine::jobs::position::{Arrival, Effects, Found, Verdict};
 use crate::engine::jobs::waits::PendingWait;
-use crate::format::position::Effects;
 use crate::format::steps::{
     Deadline, HANDLER, Source, begun_row, event_row, map_of, step_row, wait_row,
 };
@@ -37,7 +35,7 @@ impl Steps<'_> {
         };
         let found = self.unless_shared(attempt, name, found).await?;
         if is_nested || attempt.read(|state| state.is_raced(name)) {
-            attempt.update(|state| state.tracker.visit(name, errors, found));
+            attempt.track(|tracker| tracker.visit(name, errors, found))?;
             return Ok(Verdict::Commit);
         }
         let arrival = Arrival {
@@ -48,7 +46,6 @@ impl Steps<'_> {
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: caller != Caller::Plain,
             takes_events: false,
-            has_finished_step: found == Found::Nothing && self.has_finished_step(attempt).await?,
         };
         attempt.track(|tracker| tracker.arrive(&arrival, effects))
     }
@@ -84,17 +81,15 @@ impl Steps<'_> {
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: true,
             takes_events: leaves_path && awaits_event && self.has_events(job).await?,
-            has_finished_step: leaves_path && self.has_finished_step(attempt).await?,
         };
         attempt.track(|tracker| tracker.arrive(&arrival, effects))
     }
 
     /// Call it before an explicit commit of the job's own code.
-    pub(crate) fn reach_commit(
+    pub(crate) async fn reach_commit(
         &mut self,
         attempt: &Attempt,
         effects: Effects,
-        fingerprint: u64,
     ) -> Result<Verdict, Error> {
         let job = &attempt.name;
         let is_queued = self.writer.changes.ends_job(job);
@@ -102,21 +97,12 @@ impl Steps<'_> {
         if is_queued || self.id_of(job) != Some(attempt.id) {
             return attempt.reach_end(effects).map(|()| Verdict::Commit);
         }
-        let verdict = attempt.track(|tracker| Ok(tracker.commit(effects, fingerprint)))?;
+        let is_parallel = attempt.read(|state| state.is_busy());
+        let verdict = attempt.track(|tracker| tracker.commit(effects, is_parallel))?;
         if verdict == Verdict::Commit {
-            self.store_position(attempt)?;
+            self.store_position(attempt).await?;
         }
         Ok(verdict)
-    }
-
-    /// Ends an attempt that has left the path of its predecessors, and lets the job run again from the position that remains.
-    pub(crate) async fn rerun(&mut self, attempt: &Attempt) -> Result<(), Error> {
-        let position = attempt.read(|state| state.tracker.position().clone());
-        let row = position_row(attempt.failure.is_some());
-        self.put(&attempt.name, row, json(&position))?;
-        self.keep_cause(attempt).await?;
-        self.writer.renew_job(&attempt.name, None);
-        Ok(())
     }
 
     async fn find_step(
@@ -168,18 +154,6 @@ impl Steps<'_> {
                 .await?
                 .is_none();
         Ok(if is_shared { Found::Shared } else { found })
-    }
-
-    async fn has_finished_step(&self, attempt: &Attempt) -> Result<bool, Error> {
-        let row = attempt.read(|state| {
-            let step = state.tracker.position().step.as_ref();
-            step.filter(|_| state.tracker.is_replaying())
-                .map(|step| step_row(&step.name))
-        });
-        match row {
-            Some(row) => Ok(self.get_own(attempt, &row).await?.is_some()),
-            None => Ok(false),
-        }
     }
 
     async fn has_events(&self, job: &str) -> Result<bool, Error> {

@@ -11,7 +11,7 @@
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`order`] | the order in which a job gets its outcomes |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
-//! | [`position`] | how far a job's code has come |
+//! | [`position`] | how far a job's code has come, and what it has read |
 //! | [`replay`] | reads the outcomes of earlier attempts in pages |
 //! | [`tickets`] | queues and admits limited steps |
 //! | [`results`] | begins and finishes steps |
@@ -185,7 +185,7 @@ impl Steps<'_> {
     /// The rows that count against the job's limit.
     fn count_limited_rows(&self, attempt: &Attempt) -> usize {
         let order = attempt.read(|state| state.order.row_count());
-        self.count_rows(&attempt.name).saturating_sub(order)
+        self.count_rows(&attempt.name).saturating_sub(order + attempt.count_records())
     }
 
     /// The handler of a failure gets as much again, because the job may have failed at this limit.

@@ -123,7 +123,6 @@ impl Steps<'_> {
         step: &str,
     ) -> Result<Option<IdPrefix>, Error> {
         let (job, records) = (&attempt.name, self.writer.records);
-        let withheld = lock(&attempt.stored).withheld_step.clone();
         let (knows_all_steps, is_unmarked) = {
             let stored = lock(&attempt.stored);
             let has_traces = stored.has_errors || stored.has_earlier_marks;
@@ -131,7 +130,7 @@ impl Steps<'_> {
         };
         let permits = knows_all_steps
             // The program would take a step that no page has had for a new one.
-            && withheld.is_none_or(|step| attempt.read(|state| state.is_used(&step)))
+            && attempt.has_used_withheld_steps()
             && attempt.failure.is_none()
             && self.id_of(job) == Some(attempt.id)
             && records.node.departure(self.owned).is_none()

@@ -1,10 +1,14 @@
-//! The row with a job's position (rule W23).
+//! The rows with a job's position, and with the records of its reads (rule W23).
 
-use super::{Steps, json};
-use crate::format::position::{HANDLER_POSITION, POSITION};
+use super::{Steps, json, text};
+use crate::format::position::{HANDLER_POSITION, POSITION, Position, Record, record_row};
+use crate::format::record::State;
 use crate::format::steps::map_of;
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
-use crate::types::error::Error;
+use crate::shell::transaction::changes::Changes;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::items::Items;
 
 use funk::internal::lock;
 
@@ -17,18 +21,80 @@ pub(crate) fn position_row(has_failed: bool) -> &'static str {
     }
 }
 
+impl Reader<'_> {
+    /// The first `count` records with this prefix.
+    pub(crate) async fn read_records(
+        &self,
+        job: &str,
+        prefix: &str,
+        count: u32,
+    ) -> Result<Vec<Record>, Error> {
+        let corrupt = || Error::new(ErrorKind::Unreadable, "the reads of the job are corrupt");
+        let (map, mut records) = (map_of(job), Vec::new());
+        while records.len() < count as usize {
+            let items = Items::prefix(prefix).from(record_row(prefix, records.len() as u32));
+            let left = count as usize - records.len();
+            let rows = self.items(&map, &items, left).await?;
+            if rows.is_empty() {
+                return Err(corrupt());
+            }
+            for (_, row) in rows {
+                let record = postcard::from_bytes(&State::of_row(&row)?.data);
+                records.push(record.map_err(|_| corrupt())?);
+            }
+        }
+        Ok(records)
+    }
+}
+
 impl Steps<'_> {
-    /// Stores the position if it has changed.
-    pub(super) fn store_position(&mut self, attempt: &Attempt) -> Result<(), Error> {
+    /// Stores the position if it has changed, together with the reads that have led there.
+    pub(super) async fn store_position(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        let (job, map) = (&attempt.name, map_of(&attempt.name));
+        // An earlier transaction that had these rows may have been rolled back.
+        for (number, record) in attempt.read(|state| state.tracker.reads.unstored().clone()) {
+            let row = record_row(&lock(&attempt.stored).records, number);
+            if self.is_committed(job, &row).await? {
+                attempt.update(|state| state.tracker.reads.note_stored(number));
+            } else {
+                self.view().note_existence(&map, row.as_bytes(), false);
+                self.put(job, &row, text(record))?;
+            }
+        }
         let Some(position) = attempt.update(|state| state.tracker.take_change()) else {
             return Ok(());
         };
         let row = position_row(attempt.failure.is_some());
         if lock(&attempt.stored).has_position {
-            let map = map_of(&attempt.name);
             self.view().note_existence(&map, row.as_bytes(), true);
         }
-        self.put(&attempt.name, row, json(&position))
+        self.put(job, row, json(&position))
+    }
+
+    async fn is_committed(&self, job: &str, row: &str) -> Result<bool, Error> {
+        let unchanged = Changes::default();
+        let committed = Reader {
+            locked: Some((self.lock, &unchanged)),
+            ..self.view()
+        };
+        Ok(committed.job_row(job, row).await?.is_some())
+    }
+
+    /// Rule W25: says which recorded read the next attempt makes anew, if any.
+    pub(crate) async fn set_outdated(
+        &mut self,
+        attempt: &Attempt,
+        read: Option<u32>,
+    ) -> Result<(), Error> {
+        let (job, row) = (&attempt.name, position_row(attempt.failure.is_some()));
+        let stored: Option<Position> = self.view().job_json(job, row).await?;
+        match stored.filter(|stored| stored.outdated != read) {
+            Some(mut position) => {
+                position.outdated = read;
+                self.put(job, row, json(&position))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Looks for the row until it is found, so that later commits need not (rule W12). Call it before the transaction has written the row.

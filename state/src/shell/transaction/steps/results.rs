@@ -96,7 +96,7 @@ impl Steps<'_> {
         }
         self.check_usable(attempt, name)?;
         self.find_position(attempt).await?;
-        self.store_position(attempt)?;
+        self.store_position(attempt).await?;
         let asks_again = attempt.update(|state| {
             state.reports_seen |= origin.seen.is_some();
             state.call_step(name, origin.receiver())
@@ -221,7 +221,7 @@ impl Steps<'_> {
             self.store_order(attempt)?;
             // A permitted step has had no commit of its own before this one.
             if self.id_of(job) == Some(attempt.id) {
-                self.store_position(attempt)?;
+                self.store_position(attempt).await?;
             }
             self.count(Count::StepStored);
             return Ok(turn);

@@ -125,7 +125,7 @@ impl Steps<'_> {
         if turn.is_some() {
             self.store_order(attempt)?;
         }
-        self.store_position(attempt).map(|()| (waited, turn))
+        self.store_position(attempt).await.map(|()| (waited, turn))
     }
 
     async fn decide(
@@ -284,8 +284,10 @@ impl Steps<'_> {
         });
         self.keep_cause(attempt).await?;
         if let Some(wait) = pending {
-            attempt.update(|state| state.tracker.suspend(&wait.name, !state.is_busy()));
-            self.store_position(attempt)?;
+            if !attempt.read(|state| state.is_busy()) {
+                attempt.update(|state| state.tracker.suspend(&wait.name));
+            }
+            self.store_position(attempt).await?;
             // The lock was released since the wait has looked.
             let has_winner = self.first_stored(job, &wait).await?.is_some()
                 || self
