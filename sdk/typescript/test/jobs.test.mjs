@@ -369,7 +369,7 @@ const acrossRestart = {
     await seller.notes(1);
     yield;
     await seller.signal('renamed', 'go', true);
-    await until(() => cluster.logs().includes('has not reached its stored step'));
+    await until(() => cluster.logs().includes('has not reached its stored'));
     assert.deepEqual(await seller.notes(), ['charged']);
     await seller.transact(['cancelJob', 'renamed'], ['takeUnreadSignals', 'renamed']);
   },

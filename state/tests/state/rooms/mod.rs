@@ -17,6 +17,7 @@ mod operators;
 mod order;
 mod positions;
 mod processes;
+mod reads;
 mod rejections;
 mod repairs;
 mod replay;

@@ -10,7 +10,7 @@ use super::*;
 use crate::counter::sleep;
 
 /// Appends a post, and sends the room `b` the same number.
-async fn credit(job: &Job<Room>, number: u64) -> Result<(), BoxError> {
+pub(super) async fn credit(job: &Job<Room>, number: u64) -> Result<(), BoxError> {
     job.update(async move |mut room| {
         POSTS.append(&mut room, &number);
         room.send("b", Post(number));
@@ -19,16 +19,8 @@ async fn credit(job: &Job<Room>, number: u64) -> Result<(), BoxError> {
     .await
 }
 
-async fn append(job: &Job<Room>, number: u64) -> Result<(), BoxError> {
-    job.update(async move |mut room| {
-        POSTS.append(&mut room, &number);
-        Ok(())
-    })
-    .await
-}
-
 /// Whether this is the first time that the test gets here.
-fn is_first(what: &str) -> bool {
+pub(super) fn is_first(what: &str) -> bool {
     effect(what);
     EFFECTS.with_borrow(|all| all.iter().filter(|own| *own == what).count() == 1)
 }
@@ -38,19 +30,19 @@ fn version_2() -> EntitiesBuilder {
 }
 
 impl World {
-    async fn assert_credits(&self, numbers: &[u64]) {
+    pub(super) async fn assert_credits(&self, numbers: &[u64]) {
         self.await_no_job().await;
         sleep(15_000).await;
         assert_eq!(self.peek("a").await.1, numbers);
         assert_eq!(self.peek("b").await.1, numbers);
     }
 
-    async fn await_error(&self) -> String {
+    pub(super) async fn await_error(&self) -> String {
         let job = self.await_job(|job| job.last_error.is_some()).await;
         job.last_error.unwrap()
     }
 
-    async fn send_post(&self, number: u64) {
+    pub(super) async fn send_post(&self, number: u64) {
         self.change("a", move |mut room| async move {
             let sent = room.send_event("order", "post", &number).await;
             assert!(sent.unwrap().is_accepted());
@@ -126,7 +118,7 @@ fn w23_a_job_that_reads_its_progress_continues_from_there() {
                         Ok(())
                     })
                     .await?;
-                    if page == 1 {
+                    if page == 1 && is_first("fails") {
                         return Err("down".into());
                     }
                 }
@@ -138,43 +130,20 @@ fn w23_a_job_that_reads_its_progress_continues_from_there() {
     }
 }
 
-/// Polls the entity, so its replays make fewer rounds than the attempts before them.
-async fn poll(job: Job<Room>, sends: bool) -> Result<(), BoxError> {
-    let note = async |number| match sends {
-        true => credit(&job, number).await,
-        false => append(&job, number).await,
-    };
-    append(&job, 1).await?;
-    succeed(&job, "prepare").await?;
-    if job.snapshot().await?.value == 0 {
-        note(2).await?;
-        job.wait_for::<u64>("go", HOUR).await?;
-    }
-    note(3).await?;
-    succeed(&job, "ship").await
-}
-
 #[test]
-fn w23_a_job_that_skips_its_wait_loses_no_update_and_repeats_no_message() {
-    for sends in [false, true] {
-        simulate(async move {
-            let world = World::with(rooms).await;
-            program(move |job| Box::pin(poll(job, sends)));
-            world.order().await;
-            world.await_wait("go").await;
-            world.change("a", async |mut room| room.value = 1).await;
-            world.signal("go", 0).await;
-            if sends {
-                let error = world.await_error().await;
-                assert!(error.contains("update_once"), "{error}");
-                assert_eq!(world.peek("b").await.1, [2]);
-            } else {
-                assert_eq!(world.outcome().await, JobOutcome::NoResult);
-                assert_eq!(world.peek("a").await.1, [1, 2, 3]);
-                assert_eq!(effects(0).await, ["prepare", "ship"]);
-            }
-        });
-    }
+fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() {
+    simulate(async {
+        let mut world = World::with(rooms).await;
+        program(|job| charge(job, "charge"));
+        world.order().await;
+        world.await_wait("go").await;
+        program(async |job| credit(&job, 1).await);
+        world.signal("go", 0).await;
+        let error = world.await_error().await;
+        assert!(error.contains(r#"wait "go", and its end"#), "{error}");
+        world.restart_with(version_2).await;
+        world.assert_credits(&[1, 2]).await;
+    });
 }
 
 #[test]
@@ -250,8 +219,7 @@ fn w26_a_renamed_step_stops_its_job_until_the_name_is_restored_or_the_version_ra
             program(|job| charge(job, "pay"));
             world.signal("go", 0).await;
             let error = world.await_error().await;
-            let start =
-                r#"the job has not reached its stored step "charge", and the new step "pay""#;
+            let start = r#"the job has not reached its stored wait "go", and the new step "pay""#;
             assert!(error.starts_with(start), "{error}");
             assert!(effects(0).await.is_empty());
             match raises {
@@ -278,7 +246,7 @@ fn w26_a_renamed_parallel_step_stops_a_job_that_has_waited() {
         program(|job| ship(job, "renamed"));
         world.signal("go", 0).await;
         let error = world.await_error().await;
-        assert!(error.contains(r#"its stored step "second""#), "{error}");
+        assert!(error.contains(r#"the new step "renamed""#), "{error}");
         assert!(effects(0).await.is_empty());
     });
 }

@@ -19,6 +19,7 @@ mod operations;
 mod overload;
 mod positions;
 mod puppet;
+mod reads;
 mod receipts;
 mod rejections;
 mod released;
