@@ -46,6 +46,8 @@ pub(crate) struct Position {
     pub(crate) version: u32,
     /// Whether the job has parallel branches, which reach their steps in any order.
     pub(crate) is_parallel: bool,
+    /// Whether a higher version has left the old path, and has yet to pass the changes that were carried on it (rule W26).
+    pub(crate) is_in_doubt: bool,
     /// The number of rows with a [`Record`].
     pub(crate) records: u32,
     /// The number of a recorded read that the next attempt makes anew (rule W25).

@@ -183,7 +183,10 @@ impl Tracker {
                 Found::Error => false,
             };
         if is_new && self.is_behind {
-            self.leave_path(Some(arrival), effects)?;
+            self.leave_path(Some(arrival))?;
+        }
+        if is_new && !self.has_ahead(effects) {
+            self.check_doubt(effects)?;
         }
         point.commits = self.commits;
         if point.is_wait {
@@ -203,7 +206,7 @@ impl Tracker {
         // Which of several parallel steps carries a change differs between attempts, and an earlier attempt may have held it back.
         let is_surplus = was_parallel && !self.is_behind && !self.has_changes_ahead();
         let is_repeat = match is_new {
-            true => self.has_left && self.has_ahead(effects),
+            true => (self.has_left || self.position.is_in_doubt) && self.has_ahead(effects),
             false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
         self.carry(effects, is_repeat);
@@ -235,7 +238,11 @@ impl Tracker {
         if let Some(point) = self.waits.get(wait).filter(|_| !self.is_behind).cloned() {
             self.move_to(point);
             self.is_changed |= self.position.is_parallel || self.has_changes_ahead();
-            (self.position.is_parallel, self.position.carried) = (false, self.carried);
+            self.position.is_parallel = false;
+            // New code may have removed changes.
+            if !self.position.is_in_doubt {
+                self.position.carried = self.carried;
+            }
         }
     }
 
@@ -256,8 +263,11 @@ impl Tracker {
         }
         self.reads.end_segment(None);
         self.reads.check_size()?;
-        if !self.is_behind && !mutated(Mutant::LastCommitRepeats) {
-            self.keep_refreshed();
+        match &mut self.position.point {
+            Some(point) if self.is_behind => point.commits += 1,
+            _ => self.keep_refreshed(),
+        }
+        if !mutated(Mutant::LastCommitRepeats) {
             self.position.commits = self.commits;
             self.position.is_parallel |= is_parallel;
             self.is_changed = true;
@@ -285,10 +295,10 @@ impl Tracker {
 
     /// The job is about to end, with a transaction that has these effects.
     pub(crate) fn end(&mut self, effects: Effects) -> Result<(), Halt> {
-        match self.is_behind && !mutated(Mutant::EarlyEndUnnoticed) {
-            true => self.leave_path(None, effects),
-            false => Ok(()),
+        if self.is_behind && !mutated(Mutant::EarlyEndUnnoticed) {
+            self.leave_path(None)?;
         }
+        self.check_doubt(effects)
     }
 
     fn step(&self, name: &str, uses: u32) -> Point {
@@ -337,6 +347,7 @@ impl Tracker {
             position.fingerprints.clear();
         }
         self.carried = self.carried.saturating_add(effects.changes);
+        position.is_in_doubt &= self.carried < position.carried;
         if effects != Effects::NONE && !is_repeat {
             position.carried = position.carried.saturating_add(effects.changes);
             if position.fingerprints.len() >= MAX_CARRIED {
@@ -355,6 +366,14 @@ impl Tracker {
     /// Whether these changes are among them.
     fn has_ahead(&self, effects: Effects) -> bool {
         self.has_changes_ahead() && self.position.fingerprints.contains(&effects.fingerprint)
+    }
+
+    /// Fails for changes that may or may not be among them.
+    fn check_doubt(&self, effects: Effects) -> Result<(), Halt> {
+        match self.position.is_in_doubt && effects != Effects::NONE {
+            true => Err(DOUBTFUL_CHANGE.to_owned().into()),
+            false => Ok(()),
+        }
     }
 
     fn is_unordered(&self) -> bool {
@@ -391,7 +410,7 @@ impl Tracker {
     }
 
     /// The replay has come to something new, or without an `arrival` to the job's end. Fails unless rule W26 allows that.
-    fn leave_path(&mut self, arrival: Option<&Arrival>, effects: Effects) -> Result<(), Halt> {
+    fn leave_path(&mut self, arrival: Option<&Arrival>) -> Result<(), Halt> {
         let is_unordered = self.is_unordered()
             || arrival.is_some_and(|arrival| arrival.is_parallel || !arrival.is_ordered);
         if let Some(missed) = self.position.point.as_ref().filter(|_| !is_unordered) {
@@ -408,11 +427,7 @@ impl Tracker {
             if takes_events || !(self.has_new_version() || mutated(Mutant::RenamedStepRunsAgain)) {
                 return Err(format!("{missed}, {}", harm(arrival)).into());
             }
-            // The job's end cannot discard its changes.
-            let is_known = arrival.is_some() && self.has_ahead(effects);
-            if effects != Effects::NONE && self.has_changes_ahead() && !is_known {
-                return Err(format!("{missed}, {DOUBTFUL_CHANGE}").into());
-            }
+            self.position.is_in_doubt = self.has_changes_ahead();
         }
         (self.is_behind, self.has_left) = (false, true);
         Ok(())
@@ -422,7 +437,7 @@ impl Tracker {
 const OTHER_PATH: &str =
     "the entity has changed since the job read it, and the new value leads to another path";
 const READ_AGAIN: &str = "read it again just before you change it, or use update_once";
-const DOUBTFUL_CHANGE: &str = "so its change outside a step may have been made before; keep the old path for jobs of the old version";
+const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
 
 fn harm(arrival: Option<&Arrival>) -> String {
     let harm = match arrival {

@@ -141,8 +141,17 @@ fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() 
         world.signal("go", 0).await;
         let error = world.await_error().await;
         assert!(error.contains(r#"wait "go", and its end"#), "{error}");
+        program(async |job| {
+            for number in 1..4 {
+                credit(&job, number).await?;
+            }
+            match job.attempt() {
+                1 => Err("down".into()),
+                _ => Ok(()),
+            }
+        });
         world.restart_with(version_2).await;
-        world.assert_credits(&[1, 2]).await;
+        world.assert_credits(&[1, 2, 3]).await;
     });
 }
 

@@ -69,6 +69,7 @@ fn w25_a_job_runs_again_rather_than_overwrite_a_change() {
     }
     // Its own writes are no conflict.
     job.state("GET", "").is(200, "new-2");
+    job.state("POST", "/steps/pack").is(201, "");
     change(
         &job,
         &[

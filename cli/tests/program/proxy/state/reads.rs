@@ -347,6 +347,13 @@ fn w26_a_new_version_repeats_and_loses_no_change_of_the_old_path() {
     assert!(error.contains("raise the job's version"), "{error}");
     let error = world.run(|job| program(job, "2", "b", "new")).unwrap_err();
     assert!(error.contains("may have been made before"), "{error}");
-    world.run(|job| program(job, "2", "a", "new")).unwrap();
-    world.has("1", &["old", "new"]);
+    // The doubt outlasts an inserted step, and the attempt.
+    let inserted = |job: &Job, entry| {
+        job.send("PUT", "/version", "2")?;
+        job.step("first")?;
+        program(job, "2", entry, "new")
+    };
+    world.run(|job| inserted(job, "b")).unwrap_err();
+    world.run(|job| inserted(job, "a")).unwrap();
+    world.has("1", &["old", "first", "new"]);
 }

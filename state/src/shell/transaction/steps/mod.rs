@@ -185,7 +185,8 @@ impl Steps<'_> {
     /// The rows that count against the job's limit.
     fn count_limited_rows(&self, attempt: &Attempt) -> usize {
         let order = attempt.read(|state| state.order.row_count());
-        self.count_rows(&attempt.name).saturating_sub(order + attempt.count_records())
+        self.count_rows(&attempt.name)
+            .saturating_sub(order + attempt.count_records())
     }
 
     /// The handler of a failure gets as much again, because the job may have failed at this limit.
