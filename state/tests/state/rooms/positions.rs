@@ -145,9 +145,9 @@ fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() 
             for number in 1..4 {
                 credit(&job, number).await?;
             }
-            match job.attempt() {
-                1 => Err("down".into()),
-                _ => Ok(()),
+            match is_first("fails") {
+                true => Err("down".into()),
+                false => Ok(()),
             }
         });
         world.restart_with(version_2).await;
