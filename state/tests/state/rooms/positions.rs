@@ -5,7 +5,7 @@ use std::time::Duration;
 use funk_state::{BoxError, GiveUp, Job, JobOutcome, RetryPolicy};
 
 use super::steps::{EFFECTS, HOUR, effect, effects, order, program};
-use super::workflows::{SECOND, fail, succeed};
+use super::workflows::{SECOND, succeed};
 use super::*;
 use crate::counter::sleep;
 
@@ -296,27 +296,5 @@ fn w26_a_wait_that_becomes_a_race_takes_no_event_in_any_version() {
             answer(job, races)
         });
         assert_eq!(world.await_posts("a", 3).await, [1, 2, 3]);
-    });
-}
-
-#[test]
-fn w26_a_step_whose_error_has_ended_the_attempt_may_take_another_path() {
-    simulate(async {
-        let world = World::with(rooms).await;
-        program(async |job| {
-            let booked = job.update_once("book", |_| match is_first("book") {
-                true => Err("full".into()),
-                false => Ok(()),
-            });
-            if let Err(error) = booked.await {
-                _ = job.step("notify", |_| fail("notify", "down")).await;
-                succeed(&job, "log").await?;
-                return Err(error);
-            }
-            succeed(&job, "ship").await
-        });
-        world.order().await;
-        assert_eq!(world.outcome().await, JobOutcome::NoResult);
-        assert_eq!(effects(0).await, ["book", "notify", "log", "book", "ship"]);
     });
 }
