@@ -43,12 +43,12 @@ processes.job('fulfil', async (job, timeout) => {
 });
 
 processes.job('replayed', async (job) => {
-  if (job.attempt === 1) await job.sendEvent('replayed', 'item', 1).then(() => job.sendEvent('replayed', 'item', 2));
+  const sendEvents = () => Promise.all([1, 2].map((item) => job.sendEvent('replayed', 'item', item))).then(() => 'é');
   let hasWaited = false;
   setImmediate(() => (hasWaited = true));
   // It fills a page by itself.
   const large = await job.step('large', () => new Uint8Array(300_000).fill(255), bytes);
-  const outcomes = [large.at(-1), await job.updateOnce('small', () => 'é'), await job.waitFor('late', { after: 0 }), await job.nextEvent('item')];
+  const outcomes = [large.at(-1), await job.updateOnce('small', sendEvents), await job.waitFor('late', { after: 0 }), await job.nextEvent('item')];
   note(job, [hasWaited, ...outcomes]);
   job.log('attempts').append(job.attempt);
   await job.step('reserve', () => 7);
