@@ -228,8 +228,12 @@ async def cancelling(job: AsyncJob) -> None:
 
 @flows.job("replayed")
 async def replayed(job: AsyncJob) -> None:
-    for number in (1, 2) * (job.attempt == 1):
-        await job.send_event("replayed", "item", number)
+    async def send(_: str) -> None:
+        for number in (1, 2):
+            await job.send_event("replayed", "item", number)
+
+    # The outcome after a read of the job's own code would take a request.
+    await job.step("send", send)
     has_waited = asyncio.Event()
     asyncio.get_running_loop().call_soon(has_waited.set)
     # It fills a page by itself.
