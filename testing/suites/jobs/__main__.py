@@ -81,7 +81,7 @@ class Runner:
             examples = [shrink(min(failed.values(), key=lambda play: len(play.events)), lambda scenarios: self.run(scenarios, seed, rules))]
         for example in examples:
             print(f"\n{example.report()}\n{json.dumps(example.scenario)}")
-        raise Failed(f"{len(failed)} of {len(plays)} scenarios break a rule, in the batch from FUNK_FIRST_SEED={seed}")
+        raise Failed(f"{len(failed)} of {len(plays)} scenarios break a rule")
 
 
 def main() -> None:
@@ -91,7 +91,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=10, help="the number of generated scenarios (default: 10)")
     parser.add_argument("--pinned", type=absolute, default=PINNED, metavar="FILE", help="another file of pinned scenarios")
     parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="runs only these pinned scenarios")
-    parser.add_argument("--no-shrinking", action="store_true", help="prints all failures as they are")
+    parser.add_argument("--no-shrinking", action="store_true", help="prints all failures as they are, and goes on with the next batch")
     parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job that is not at rest may do nothing")
     parser.add_argument("--moves", action="store_true", help="for Rust: has only planned moves, which must repeat no try")
     parser.add_argument("--chaos", action="store_true", help="for an SDK: kills single nodes and deploys by a rolling restart, in place of one outage")
@@ -106,12 +106,15 @@ def main() -> None:
     pinned = {} if options.released_sdk or options.upgrade_from else read_pinned(options.pinned, options.only)
     count = 0 if options.only else options.count
     expect(pinned or count, "there is no scenario to run")
-    events = Counter[str]()
+    events, failures = Counter[str](), list[str]()
     for seed, scenarios in runner.batches(pinned, range(first, first + count)):
         try:
             events += runner.check(scenarios, seed)
-        except Violation as violation:
-            raise Failed(f"{violation}, in the batch from FUNK_FIRST_SEED={seed}") from None
+        except (Violation, Failed) as failure:
+            failures.append(f"{failure}, in the batch from FUNK_FIRST_SEED={seed}")
+            if not options.no_shrinking:
+                break
+    expect(not failures, "\n".join(failures))
     tries = f"{events['try']} tries ({events['limited']} under limits)"
     print(f"{len(pinned) + count} scenarios hold, with {events['start']} attempts, {tries} and {events['order']} orders")
 

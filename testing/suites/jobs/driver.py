@@ -181,7 +181,8 @@ class Play:
 
     def expire_running_job(self) -> Iterator[None]:
         """The expiry erases the ledger in the end, so the model judges nothing after it."""
-        count, ledger, deadline = len(self.events), self.ledger, self.target.now() + self.rules.patience
+        ledger, deadline = self.ledger, self.target.now() + self.rules.patience
+        count = len(History(self.events, ledger).events)
         yield from self.send_unchecked(["expire"])
         while not any(event["type"] == "begun" for event in self.events[count:]):
             require(self.target.now() < deadline, "obligation", "the entity has expired, but the handler of the job's failure has not run")
@@ -193,13 +194,16 @@ class Play:
         """Shows whether the job was kept, and where each signal is."""
         if listed is not None:
             self.check_listing(listed)
-        # The operator may have cancelled the job.
-        if listed is not None and self.scenario["kind"] == OPERATED_KIND and any(state.has_job for state in self.resting):
+        # The operator may have cancelled the job, or a crash may have ended its rest.
+        is_operated = listed is not None and self.scenario["kind"] == OPERATED_KIND
+        if (is_operated or self.scenario.get("expires")) and any(state.has_job for state in self.resting):
             yield from self.send([])
             yield from self.await_trigger()
         if self.scenario.get("expires"):
             kind = KINDS[self.scenario["kind"]]
-            if kind.handles_failures and all(state.phase is Phase.RUNNING and state.run for state in self.resting):
+            # If a crash has cut off a try that hangs, the next one may end the job at any time.
+            may_end = any(call.steps for state in self.resting for call in state.pending)
+            if kind.handles_failures and not may_end and all(state.phase is Phase.RUNNING and state.run for state in self.resting):
                 yield from self.expire_running_job()
                 return
             if all(state.phase is Phase.KEPT or (state.phase is Phase.ABSENT and state.left) for state in self.resting) and not kind.handles_unread:
