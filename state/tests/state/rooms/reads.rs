@@ -192,16 +192,22 @@ fn w23_records_do_not_count_as_steps() {
     simulate(async {
         let world = World::with(rooms).await;
         program(async |job| {
-            job.update_once("first", |_| Ok(())).await?;
-            for _ in 0..MAX_STEPS {
+            job.wait_for::<u64>("go", HOUR).await?;
+            for _ in 0..20 {
                 add(&job, 1).await?;
             }
-            job.step("last", async |_| Ok::<_, BoxError>(())).await?;
-            effect("done");
-            Ok(())
+            succeed(&job, "last").await
         });
         world.order().await;
-        effects(1).await;
+        world.await_wait("go").await;
+        // In place of so many steps.
+        let fill = async |mut room: Entity<Room>| {
+            let rows = SCORES.named("funk.job order");
+            (10..MAX_STEPS).for_each(|number| rows.put(&mut room, number.to_string(), &1));
+        };
+        world.change("a", fill).await;
+        world.signal("go", 0).await;
+        assert_eq!(effects(1).await, ["last"]);
     });
 }
 
