@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk_state::{BoxError, GiveUp, Job, JobOutcome, RetryPolicy};
+use funk_state::{BoxError, GiveUp, Job, RetryPolicy};
 
 use super::steps::{EFFECTS, HOUR, effect, effects, order, program};
 use super::workflows::{SECOND, succeed};
