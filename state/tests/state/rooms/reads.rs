@@ -201,11 +201,15 @@ fn w23_records_do_not_count_as_steps() {
         world.order().await;
         world.await_wait("go").await;
         // In place of so many steps.
-        let fill = async |mut room: Entity<Room>| {
-            let rows = SCORES.named("funk.job order");
-            (10..MAX_STEPS).for_each(|number| rows.put(&mut room, number.to_string(), &1));
-        };
-        world.change("a", fill).await;
+        for half in 0..2 {
+            let fill = move |mut room: Entity<Room>| async move {
+                for number in 5..MAX_STEPS / 2 {
+                    let item = format!("{half} {number}");
+                    SCORES.named("funk.job order").put(&mut room, item, &1);
+                }
+            };
+            world.change("a", fill).await;
+        }
         world.signal("go", 0).await;
         assert_eq!(effects(1).await, ["last"]);
     });
