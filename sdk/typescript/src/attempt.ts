@@ -533,13 +533,13 @@ export class Attempt {
     }
   }
 
-  /** Declines a job that a newer program has begun, and announces the version of one that begins now. */
+  /** Declines a job that a newer program has begun, and announces a version that the owner does not know. Only that allows new steps in a replay. */
   async #agreeOnVersion(): Promise<void> {
     const { begunVersion, version } = this.setup;
     if (begunVersion !== undefined && begunVersion > version) {
       throw excuse(new FunkError(501, `the job has begun under a newer version (${begunVersion}; this program has ${version}); finish the rollout`));
     }
-    if (version > 1 && begunVersion === undefined) await request('PUT', `${this.session.url}/version`, { body: String(version) });
+    if (version > (begunVersion ?? 1)) await request('PUT', `${this.session.url}/version`, { body: String(version) });
   }
 
   /** Returns when the handler and all steps have ended, or the job waits. `id` names the job within this process. */

@@ -17,7 +17,8 @@ Effect = tuple[str | None, str]
 class Effects:
     def __init__(self, scenario: Json, history: History, released: Released) -> None:
         self.history = history
-        self.is_unversioned = scenario.get("variant") == "unversioned"
+        # The released SDKs tell the owner their version only when a job begins.
+        self.is_unversioned = scenario.get("variant") == "unversioned" or released.sdk
         self.scopes = history.new_scopes(released)
         self.events = [event for event in history.of_type("effect") if self._effect(event)[0] in self.scopes]
         self.changes = Counter(self._effect(event) for event in history.committed if event["type"] == "effect")

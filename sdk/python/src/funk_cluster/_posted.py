@@ -168,13 +168,13 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
 
 async def _first_version(session: Session, stored: str, version: int) -> int:
     """The version under which the job began. Without a stored one it begins now."""
-    if stored:
-        if int(stored) > version:
-            raise newer_version("the job began under", int(stored), version)
-        return int(stored)
-    if version > 1:
+    begun = int(stored or 1)
+    if begun > version:
+        raise newer_version("the job began under", begun, version)
+    # The owner allows new steps in a replay only if it knows of the higher version (rule W26).
+    if version > begun:
         await session.arun(session.declare_version(version))
-    return version
+    return begun if stored else version
 
 
 def _suffix(handler: Handler, name: str) -> list[Any]:
