@@ -23,7 +23,7 @@ MAX_ACTIVE = 24
 # In seconds: after how long without an event the driver asks whether a job is at rest. It doubles while nothing happens.
 QUIET = 0.15
 # A job that logs so many events between two orders is retried without end.
-MAX_EVENTS = 600
+MAX_EVENTS = 1000
 PRINTED_EVENTS = 150
 # In seconds: how long a try under a limit is held at most. Its job may wait for the deployment, and that for the jobs in the queue.
 MAX_LIMITED_HOLD = 0.5

@@ -89,7 +89,7 @@ class Generator:
     def effect(self, may_read: bool) -> Block:
         # A call is refused if an edit has changed its place among the job's calls. Beside a running step it has no cause (W24).
         may_call = not (self.may_edit or self.has_unawaited)
-        how = self.pick({"write": 2, "send": 2, "call": 2 * may_call, "commit": 1, "add": 2 * may_read})
+        how = self.pick({"write": 2, "send": 2, "call": 2 * may_call, "commit": 1, "add": 2 * (may_read and not self.has_unawaited)})
         effect = self.add(self.random.choice(COUNTERS)) if how == "add" else {"op": "effect", "name": self.name("e"), "how": how}
         # A call stores no read and no error (W24). Without a step before it, a crash could lead to another call in its place.
         return [self.step(failing=0), effect] if how == "call" and self.has_choice else [effect]
@@ -199,7 +199,7 @@ class Generator:
         if depth and is_alone:
             # A job that the last release has begun has no recorded reads, but its loops must go on.
             weights |= {"loop": 2.5 * self.follows_reads}
-            weights |= {} if self.released.owner else {"rewrite": 1.5 * self.has_effects + self.follows_reads, "branch": 5 * self.follows_reads}
+            weights |= {} if self.released.owner or self.has_unawaited else {"rewrite": 1.5 * self.has_effects + self.follows_reads, "branch": 5 * self.follows_reads}
             # The handler of a failure cannot fail for good, so it would repeat what it has done about the error.
             weights |= {} if self.released.sdk or self.is_in_handler else {"undo": 1.5}
         operation: Json
@@ -242,8 +242,9 @@ class Generator:
 
     def add_and_remove(self, block: Block) -> None:
         """Leaves some operations out of one release."""
-        for operation in block:
-            if "only" in operation:
+        for operation, following in itertools.zip_longest(block, block[1:]):
+            # A `rewrite` needs the step before it.
+            if "only" in operation or (following and following["op"] == "rewrite"):
                 continue
             has_effects = any(each["op"] in ("effect", "rewrite") for each in operations([operation]))
             if not has_effects and operation["op"] not in ("wait", "event", "race") and self.chance(0.2):
