@@ -165,6 +165,7 @@ async fn run(job: Flow) -> Result {
                 );
                 call(job, "wrong").await?;
             }
+            job.wait_for::<String>("approve", Duration::ZERO).await?;
             call(job, "receipt").await
         }
         "decision" => {

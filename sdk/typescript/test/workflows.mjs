@@ -99,6 +99,7 @@ const scenarios = {
   },
   async 'two-waits'(job) {
     if (await isDeclined(outside(job, 'old'))) await Promise.race([job.waitFor('approve'), job.waitFor('reject')]).finally(() => call(job, 'wrong'));
+    await job.waitFor('approve', { after: 0 });
     await call(job, 'receipt');
   },
   async decision(job) {
