@@ -188,7 +188,8 @@ async def sibling_tasks(job: AsyncJob[Order]) -> None:
 
     async def ship(item: str) -> None:
         async with one_at_a_time:
-            await job.step(item, partial(act, job, item, failures=item == "tea"))
+            # Awaiting the task takes its error, so only the shared `gather` shows that the next step is a sibling's.
+            await asyncio.create_task(job.step(item, partial(act, job, item, failures=item == "tea")))
 
     for outcome in await asyncio.gather(ship("tea"), ship("figs"), return_exceptions=True):
         if outcome:
