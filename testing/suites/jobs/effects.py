@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from .history import Attempt, History, require
-from .scenario import WAITS, Json, Released
+from .scenario import WAITS, Json, Released, all_operations
 
 # A scope, and the name of an operation.
 Effect = tuple[str | None, str]
@@ -17,8 +17,8 @@ Effect = tuple[str | None, str]
 class Effects:
     def __init__(self, scenario: Json, history: History, released: Released) -> None:
         self.history = history
-        # The released SDKs tell the owner their version only when a job begins.
-        self.is_unversioned = scenario.get("variant") == "unversioned" or released.sdk
+        self.is_unversioned = scenario.get("variant") == "unversioned"
+        self.has_effects = any(each["op"] in ("effect", "rewrite") for each in all_operations(scenario))
         self.scopes = history.new_scopes(released)
         self.events = [event for event in history.of_type("effect") if self._effect(event)[0] in self.scopes]
         self.changes = Counter(self._effect(event) for event in history.committed if event["type"] == "effect")
@@ -91,10 +91,9 @@ class Effects:
         takes_events = any(call.operation["op"] == "event" or call.operation.get("events") for call in new)
         if takes_events and any((call.outcome or {}).get("value") and call.operation["op"] in WAITS for call in others):
             return True
-        # The changes on the way there may be those that the other release has committed.
-        passed_at = max((call.outcome["at"] for call in attempt.calls if call.outcome), default=0)
-        has_changes = any(event["type"] in ("effect", "return") and event["at"] > passed_at for event in attempt.events)
-        return (bool(new) or has_ended) and has_changes and any(event["type"] == "effect" for other in older for event in other.events)
+        # A higher version does not help if the other release has used the entity outside steps. The entry of its end counts too.
+        has_used_entity = self.has_effects or any(event["type"] == "return" for other in older for event in other.events)
+        return (bool(new) or has_ended) and has_used_entity
 
     def _is_outdated(self, attempt: Attempt) -> bool:
         """W25: whether the attempt stores its copy of the value again, after another change. A new read would repeat its first change."""

@@ -30,7 +30,8 @@ class Generator:
         self.events: tuple[str, ...] = EVENTS
         self.awaited = set[str]()
         self.has_deploy = released.owner or self.chance(0.35)
-        self.is_unversioned = self.has_deploy and not released.owner and self.chance(0.35)
+        # The released SDKs do not report a higher version, so the owner assumes one (W26).
+        self.is_unversioned = self.has_deploy and not released.sdk and self.chance(0.35)
         # Reads are live after a deployment has changed the path, and beside an unawaited step they come in any order (W23).
         # So a program whose path depends on its reads has neither.
         self.follows_reads = not self.is_unversioned and self.chance(0.5)
