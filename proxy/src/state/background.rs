@@ -256,8 +256,11 @@ impl Program {
         };
         let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));
         removed.map_err(|error| error.to_string())?;
-        session.succeed(None).await.map_err(|fault| fault.text)?;
-        Ok(None)
+        let committed = match is_job {
+            true => session.succeed_as_job().await,
+            false => session.succeed(None).await,
+        };
+        committed.map(|()| None).map_err(|fault| fault.text)
     }
 
     /// Posts an entity whose terms are not known. The program's response commits them.

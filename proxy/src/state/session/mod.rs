@@ -222,6 +222,18 @@ impl Session {
         Ok(())
     }
 
+    /// Like [`succeed`](Self::succeed), for a job.
+    ///
+    /// The owner drops an attempt as soon as its job has ended. So a commit whose outcome the program awaits needs a task of its own.
+    pub(super) async fn succeed_as_job(mut self) -> Result<(), Fault> {
+        if self.outcome.is_none() {
+            return self.succeed(None).await;
+        }
+        let environment = self.environment.clone();
+        let committed = environment.spawn(async move { self.succeed(None).await });
+        committed.await.map_err(|_| Fault::interrupted())?
+    }
+
     fn report_outcome(&mut self, is_durable: bool) {
         if let Some(outcome) = self.outcome.take().filter(|_| is_durable) {
             _ = outcome.send(());

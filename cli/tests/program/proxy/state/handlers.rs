@@ -142,6 +142,19 @@ fn the_program_learns_whether_its_response_has_committed() {
 }
 
 #[test]
+fn a_job_learns_that_its_last_transaction_has_committed() {
+    let scratch = Scratch::new("state-outcome-job");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    super::collections::request(&proxy, "k", &["PUT /jobs/a"], 200);
+    let mut job = proxy.next("POST /job");
+    job.put("done").is(204, "");
+    job.state("PUT", "/outcome").is(204, "");
+    job.respond(200, "");
+    job.state("GET", "/outcome").is(204, "");
+    proxy.value("k").is(200, "done");
+}
+
+#[test]
 fn a_wait_ends_with_the_next_durable_entry_and_blocks_nothing() {
     let scratch = Scratch::new("state-wait");
     let proxy = with_carts(&scratch);
