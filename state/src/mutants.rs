@@ -179,6 +179,8 @@ funk::declare_mutants! {
     LoserCommits = "loser-commits",
     /// A replay gets its outcomes in the order of its calls (rule W30).
     ReplayIgnoresOrder = "replay-ignores-order",
+    /// A job stops at a new step, although its program cannot report a higher version (rule W26).
+    UnreportedVersionStops = "unreported-version-stops",
     /// A step whose result cannot be stored runs again (rule W6).
     UnstorableResultRetried = "unstorable-result-retried",
     /// The result of a step does not reset the job's attempts (rule W7).

@@ -42,7 +42,7 @@ pub(crate) struct Position {
     pub(crate) carried: u32,
     /// Those of the last of these transactions. Without a point, those of the first explicit commits.
     pub(crate) fingerprints: Vec<u64>,
-    /// The version of the code that has come so far.
+    /// The version of the code that has come so far, or 0 if its program does not report versions (rule W26).
     pub(crate) version: u32,
     /// Whether the job has parallel branches, which reach their steps in any order.
     pub(crate) is_parallel: bool,

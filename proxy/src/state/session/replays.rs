@@ -100,6 +100,11 @@ impl Session {
         let Some(job) = self.admission.job.clone() else {
             return Ok(());
         };
+        if let Operation::Step(Step::Begin { seen, .. } | Step::Wait { seen, .. }) = operation
+            && seen.is_some()
+        {
+            job.rely_on_reports();
+        }
         let is_in_try = self.journals.current.is_some();
         let effects = match is_in_try {
             true => Effects::NONE,

@@ -62,6 +62,7 @@ impl<T: EntityState> Jobs<T> {
                 return Box::pin(std::future::ready(Err(reason)));
             }
             attempt.declare_version(version);
+            attempt.rely_on_reports();
             let handler = match &attempt.failure {
                 None => Some(own),
                 Some(_) => self.failed.as_ref(),

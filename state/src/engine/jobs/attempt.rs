@@ -60,7 +60,7 @@ pub(crate) struct AttemptState {
     pub(crate) order: Order,
     receivers: BTreeMap<String, Receiver>,
     /// Whether the program says which turns its calls have seen. Otherwise it never acts on an error (rule W6).
-    pub(crate) reports_seen: bool,
+    reports_seen: bool,
     seen_by_call: Option<u32>,
     /// The latest race that a step has decided, and that step.
     winner: Option<(String, String)>,
@@ -100,6 +100,17 @@ impl AttemptState {
             order: Order::new(has_rows),
             ..Self::default()
         }
+    }
+
+    /// The program says which turns its calls have seen. Such a program also reports a higher version (rule W26).
+    pub(crate) fn rely_on_reports(&mut self) {
+        self.reports_seen = true;
+        self.tracker.rely_on_version();
+    }
+
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
+    pub(crate) fn reports_seen(&self) -> bool {
+        self.reports_seen
     }
 }
 

@@ -103,6 +103,8 @@ pub(crate) struct Tracker {
     has_left: bool,
     /// The version of the job's code.
     version: u32,
+    /// Whether the program would say so if that had risen.
+    reports_version: bool,
     /// The explicit commits with changes, and the changes that have come with steps and waits, in this attempt.
     commits: u32,
     carried: u32,
@@ -146,6 +148,10 @@ impl Tracker {
 
     pub(crate) fn declare_version(&mut self, version: u32) {
         self.version = version;
+    }
+
+    pub(super) fn rely_on_version(&mut self) {
+        self.reports_version = true;
     }
 
     /// The job's own code reads something, to which the entity now has this `reply`.
@@ -402,17 +408,19 @@ impl Tracker {
     }
 
     fn move_to(&mut self, point: Point) {
+        // Any later attempt of a program that does not report its version may have a higher one.
+        let is_known = self.reports_version || mutated(Mutant::UnreportedVersionStops);
+        let version = if is_known { self.version } else { 0 };
         let position = &mut self.position;
-        self.is_changed |=
-            position.point.as_ref() != Some(&point) || position.version != self.version;
+        self.is_changed |= position.point.as_ref() != Some(&point) || position.version != version;
         position.commits = position.commits.max(self.commits);
-        (position.point, position.version) = (Some(point), self.version);
+        (position.point, position.version) = (Some(point), version);
     }
 
     /// The replay has come to something new, or without an `arrival` to the job's end. Fails unless rule W26 allows that.
     fn leave_path(&mut self, arrival: Option<&Arrival>) -> Result<(), Halt> {
-        let is_unordered = self.is_unordered()
-            || arrival.is_some_and(|arrival| arrival.is_parallel || !arrival.is_ordered);
+        let is_unordered =
+            self.is_unordered() || arrival.is_some_and(|arrival| arrival.is_parallel);
         if let Some(missed) = self.position.point.as_ref().filter(|_| !is_unordered) {
             let what = if missed.is_wait { "wait" } else { "step" };
             let missed = format!(

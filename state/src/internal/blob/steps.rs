@@ -171,7 +171,7 @@ impl Blob {
     ///
     /// `is_own` says whether it is a commit of the job's own code.
     pub async fn store_notes(&mut self, job: &Attempt, is_own: bool) -> Result<(), Error> {
-        let acts = is_own && self.is_changed() && job.read(|state| state.reports_seen);
+        let acts = is_own && self.is_changed() && job.read(|state| state.reports_seen());
         // A handler of a failure that only releases the lock has not dealt with its job (rule W14).
         if job.failure.is_none() || self.is_changed() {
             self.steps().note_going_on(job).await?;

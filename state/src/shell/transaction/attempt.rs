@@ -284,6 +284,11 @@ impl Attempt {
         self.progressed.notify_one();
     }
 
+    /// The program says which turns its calls have seen, and when its version has risen (rules W6 and W26).
+    pub fn rely_on_reports(&self) {
+        self.update(AttemptState::rely_on_reports);
+    }
+
     /// The turn of an outcome in a page (rule W30).
     pub fn turn_of(&self, row: &str) -> Option<u32> {
         self.read(|state| state.order.turn_of(&order_item(row)))

@@ -1,4 +1,4 @@
-//! What a job does outside its steps (rules W23 and W25).
+//! What a job does outside its steps (rules W23, W25 and W26).
 
 use super::collections::{change, request};
 use super::puppet::{Handler, Puppet, send_to};
@@ -99,4 +99,20 @@ fn w23_a_change_that_first_comes_with_the_retry_of_a_parallel_step_is_committed_
         job.respond(500, "");
     }
     proxy.value("k").is(200, "once");
+}
+
+#[test]
+fn w26_a_new_step_stops_only_a_program_that_would_report_a_higher_version() {
+    let scratch = Scratch::new("state-positions-versions");
+    let proxy = Puppet::alone(&scratch, "--state log --job /job");
+    for (key, seen, status) in [("old", "", 201), ("new", "&seen=0", 409)] {
+        request(&proxy, key, &["PUT /jobs/a?backoff=0.01"], 200);
+        let step = |name| format!("/steps/{name}?errors=true{seen}");
+        let mut job = attempt(&proxy, "1", None);
+        job.state("POST", &step("charge")).is(201, "");
+        job.respond(500, "");
+        let mut job = attempt(&proxy, "2", None);
+        job.state("POST", &step("inserted")).is(status, "");
+        job.respond(200, "");
+    }
 }

@@ -49,7 +49,8 @@ impl Job<'_> {
 
     fn step_with(&self, name: &str, action: impl FnOnce() -> Outcome) -> Outcome {
         let path = format!("/steps/{name}");
-        let (status, id) = self.send("POST", &format!("{path}?errors=true&tries=true"), "")?;
+        let begin = format!("{path}?errors=true&tries=true&seen=0");
+        let (status, id) = self.send("POST", &begin, "")?;
         if status == 201 {
             self.world.actions.borrow_mut().push(name.to_owned());
             action()?;
@@ -63,7 +64,7 @@ impl Job<'_> {
     }
 
     fn sleep(&self, name: &str) -> Outcome {
-        let path = format!("/sleeps/{name}?after=0.3");
+        let path = format!("/sleeps/{name}?after=0.3&seen=0");
         self.send("POST", &path, "").map(drop)
     }
 

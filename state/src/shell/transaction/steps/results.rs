@@ -97,11 +97,7 @@ impl Steps<'_> {
         self.check_usable(attempt, name)?;
         self.find_position(attempt).await?;
         self.store_position(attempt).await?;
-        let asks_again = attempt.update(|state| {
-            state.reports_seen |= origin.seen.is_some();
-            state.call_step(name, origin.receiver())
-        });
-        if !asks_again {
+        if !attempt.update(|state| state.call_step(name, origin.receiver())) {
             self.store_notes(attempt, Some(name)).await?;
         }
         self.store_deadline_once(attempt).await?;

@@ -105,7 +105,6 @@ impl Steps<'_> {
         }
         let waited = self.decide(attempt, &mut wait, origin).await?;
         let turn = attempt.update(|state| {
-            state.reports_seen |= origin.seen.is_some();
             if let Some(Source::Step(step)) = &wait.deadline.winner {
                 state.tracker.note_finished(step);
             }
