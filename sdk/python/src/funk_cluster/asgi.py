@@ -77,7 +77,8 @@ class FunkMiddleware:
             if scope["type"] == "websocket":
                 await self._websocket(session, scope, receive, send)
             elif _posted.is_posted(session, path):
-                await _handle(session, header, receive, send)
+                # Its reply has any error. If that were raised too, the server would close a connection that the proxy reuses.
+                return await _handle(session, header, receive, send)
             else:
                 await (self._job if session.caller == "job" else self._http)(session, scope, receive, send)
             session.check_stale()
