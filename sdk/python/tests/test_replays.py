@@ -126,3 +126,9 @@ def test_a_refusal_is_false_unless_it_is_dropped(key: str) -> None:
             entity.signal_job("poll", "paid", True)
         with pytest.raises(FunkError, match="'item'"):
             entity.send_event("poll", "item", 1)
+
+
+def test_the_changes_before_a_job_gives_up_are_committed(fastapi: Cluster, key: str) -> None:
+    with pytest.raises(JobFailed, match="late"):
+        run(fastapi, key, "give-up")
+    assert stored(key) == (Order("refund-due"), ["refund"])

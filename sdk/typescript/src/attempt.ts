@@ -583,9 +583,13 @@ export class Attempt {
   async #reportFailure(error: unknown, mayGiveUp: boolean): Promise<void> {
     const { session } = this;
     const { signal } = session.controller;
+    // Giving up is a deliberate end, so what the job has done before it takes effect.
+    const commits = mayGiveUp && !this.#hasReturned && !(error instanceof Unstorable) && reasonToGiveUp(error) !== undefined;
     await this.#outsideUpdate(async () => {
-      if (session.own.hasChanges) await session.end('rollback', session.own);
-    }).catch(() => {});
+      if (session.own.hasChanges) await session.end(commits ? 'commit' : 'rollback', session.own);
+    }).catch((failure: unknown) => {
+      if (commits) throw failure;
+    });
     await this.#until(() => this.#open === 0 || session.isSuspended || signal.aborted);
     const unhandled = causes(error);
     const steps: string[] = [];

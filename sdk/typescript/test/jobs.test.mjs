@@ -179,6 +179,11 @@ for (const how of Object.keys(ORDERS)) {
   });
 }
 
+test('the changes before a job gives up are committed', async () => {
+  const account = create('account');
+  assert.deepEqual([await account.run('give-up'), await account.notes()], [{ failed: 'late' }, ['charge', 'refund']]);
+});
+
 test('a second start compensates for the first, unless that is cancelled', async () => {
   const seat = create('seat');
   await seat.start('book');

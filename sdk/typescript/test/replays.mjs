@@ -1,6 +1,6 @@
 // The part of jobs.mjs whose jobs would take another path in a replay, if that got other reads, errors or orders than the first attempt.
 import { EventEmitter, once } from 'node:events';
-import { Kind } from 'funk-cluster';
+import { GiveUp, Kind } from 'funk-cluster';
 
 export const accounts = new Kind('account');
 
@@ -258,3 +258,9 @@ for (const [name, first] of Object.entries(ORDERS)) {
     await act(job, 'confirm', `confirm ${winner}`);
   });
 }
+
+accounts.job('give-up', async (job) => {
+  await act(job, 'charge');
+  note(job, 'refund');
+  throw new GiveUp('late');
+});

@@ -661,6 +661,9 @@ class Attempt:
         reports = [operation("DELETE", f"/steps/{name}/error") for name in unhandled if reason or not session.cancelled.is_set()]
         if reason:
             reports.append(operation("POST", "/fail" + "?keep=true" * isinstance(error, Unstorable), reason.encode(errors="replace")))
+        # Giving up is a deliberate end, so what the job has done before it takes effect.
+        if reason and not (isinstance(error, Unstorable) or session.holds_changes or session.failure) and session.has_changes():
+            await session.arun(session.end("commit"))
         if reports:
             await session.arun(session.end("rollback"))
         for report in reports:

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass, field
 from functools import partial
 
-from funk_cluster import AsyncEntity, AsyncJob, Call, Job, Kind
+from funk_cluster import AsyncEntity, AsyncJob, Call, GiveUp, Job, Kind
 
 DAY = 86_400
 
@@ -255,3 +255,11 @@ async def unawaited(job: AsyncJob[Order], how: str) -> None:
         # This read sends the entry ahead of the commit.
         await job.map("rows", int).get("any")
     asyncio.create_task(job.step("mail", partial(act, job, "mail", failures=1)))
+
+
+@purchases.job("give-up")
+async def give_up(job: AsyncJob[Order]) -> None:
+    await job.step("charge", partial(act, job, "charge"))
+    (await job.get()).status = "refund-due"
+    job.log("notes", str).append("refund")
+    raise GiveUp("late")
