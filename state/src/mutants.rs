@@ -181,6 +181,10 @@ funk::declare_mutants! {
     ReplayIgnoresOrder = "replay-ignores-order",
     /// A job stops at a new step, although its program cannot report a higher version (rule W26).
     UnreportedVersionStops = "unreported-version-stops",
+    /// After an inserted step, the rest of a job's old path reads the present entity (rule W26).
+    NewStepLosesReads = "new-step-loses-reads",
+    /// A change that only the new reply to an outdated read leads to is discarded (rule W25).
+    RefreshDiscardsChange = "refresh-discards-change",
     /// A step whose result cannot be stored runs again (rule W6).
     UnstorableResultRetried = "unstorable-result-retried",
     /// The result of a step does not reset the job's attempts (rule W7).

@@ -216,6 +216,13 @@ impl Tracker {
             false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
         self.carry(effects, is_repeat);
+        let has_further_change = !was_parallel && self.carried > self.position.carried;
+        if has_further_change
+            && self.reads.is_refreshing()
+            && !mutated(Mutant::RefreshDiscardsChange)
+        {
+            return Err(format!("{OTHER_PATH}, with a further change; {READ_AGAIN}").into());
+        }
         if !self.is_behind {
             self.move_on(arrival, point);
         }
@@ -437,6 +444,14 @@ impl Tracker {
             }
             self.position.is_in_doubt = self.has_changes_ahead();
         }
+        // The rest of the old path would get the present entity, although its changes and steps have used the recorded one.
+        let loses_reads = self.position.version > 0
+            && self.has_new_version()
+            && self.reads.has_unserved()
+            && !mutated(Mutant::NewStepLosesReads);
+        if let Some(new) = arrival.filter(|_| loses_reads) {
+            return Err(format!("the new step or wait {:?} {LOST_READS}", new.name).into());
+        }
         (self.is_behind, self.has_left) = (false, true);
         Ok(())
     }
@@ -445,6 +460,7 @@ impl Tracker {
 const OTHER_PATH: &str =
     "the entity has changed since the job read it, and the new value leads to another path";
 const READ_AGAIN: &str = "read it again just before you change it, or use update_once";
+const LOST_READS: &str = "comes before reads that the job has made under its old version, which would now get other values; use `job.version` to keep the old path for jobs of the old version";
 const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
 
 fn harm(arrival: Option<&Arrival>) -> String {

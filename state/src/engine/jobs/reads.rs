@@ -109,6 +109,12 @@ impl Reads {
         !self.replayed.is_empty()
     }
 
+    /// Whether earlier attempts have got replies that this one has not.
+    pub(crate) fn has_unserved(&self) -> bool {
+        let mut queues = self.replayed.iter().flat_map(|it| it.reads.values());
+        queues.any(|queue| !queue.is_empty())
+    }
+
     /// The steps and waits at which the owner must see a replay arrive.
     pub(crate) fn ends(&self) -> impl Iterator<Item = &Point> {
         self.ends.values().flatten().map(|(_, point)| point)

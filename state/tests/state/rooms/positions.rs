@@ -219,13 +219,20 @@ async fn charge(job: Job<Room>, step: &'static str) -> Result<(), BoxError> {
 
 #[test]
 fn w26_a_renamed_step_stops_its_job_until_the_name_is_restored_or_the_version_raised() {
+    // No update follows the step before the wait, because its recorded read would stop the job in any version.
+    async fn renamed(job: Job<Room>, step: &'static str) -> Result<(), BoxError> {
+        credit(&job, 1).await?;
+        succeed(&job, step).await?;
+        job.wait_for::<u64>("go", HOUR).await?;
+        credit(&job, 2).await
+    }
     for raises in [false, true] {
         simulate(async move {
             let mut world = World::with(rooms).await;
-            program(|job| charge(job, "charge"));
+            program(|job| renamed(job, "charge"));
             world.order_with(RetryPolicy::default().attempts(1)).await;
             world.await_wait("go").await;
-            program(|job| charge(job, "pay"));
+            program(|job| renamed(job, "pay"));
             world.signal("go", 0).await;
             let error = world.await_error().await;
             let start = r#"the job has not reached its stored wait "go", and the new step "pay""#;
@@ -233,9 +240,9 @@ fn w26_a_renamed_step_stops_its_job_until_the_name_is_restored_or_the_version_ra
             assert!(effects(0).await.is_empty());
             match raises {
                 true => world.restart_with(version_2).await,
-                false => program(|job| charge(job, "charge")),
+                false => program(|job| renamed(job, "charge")),
             }
-            world.assert_credits(&[1, 2, 3]).await;
+            world.assert_credits(&[1, 2]).await;
             assert_eq!(effects(0).await.len(), usize::from(raises));
         });
     }

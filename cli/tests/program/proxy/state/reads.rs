@@ -333,11 +333,14 @@ fn w25_a_job_stops_if_a_new_read_would_double_its_change_or_leave_its_path() {
 fn w26_a_new_version_repeats_and_loses_no_change_of_the_old_path() {
     let world = World::new("state-reads-version");
     world.start("0");
-    let program = |job: &Job, version: &str, entry, step| {
+    let program = |job: &Job, version: &str, entry: &str, step| {
         job.send("PUT", "/version", version)?;
-        job.send("POST", "/logs/l", entry)?;
+        job.send("PUT", &format!("/maps/m/{entry}"), "")?;
         job.step(step)?;
-        let entries = job.send("GET", "/logs/l", "")?.1.matches("text").count();
+        let mut entries = 0;
+        for row in ["/maps/m/a", "/maps/m/b"] {
+            entries += u8::from(job.send("GET", row, "")?.0 == 200);
+        }
         match version {
             "1" => Err(Stop::Fails("down".to_owned())),
             _ => job.set(entries),
@@ -349,7 +352,7 @@ fn w26_a_new_version_repeats_and_loses_no_change_of_the_old_path() {
     let error = world.run(|job| program(job, "2", "b", "new")).unwrap_err();
     assert!(error.contains("may have been made before"), "{error}");
     // The doubt outlasts an inserted step, and the attempt.
-    let inserted = |job: &Job, entry| {
+    let inserted = |job: &Job, entry: &str| {
         job.send("PUT", "/version", "2")?;
         job.step("first")?;
         program(job, "2", entry, "new")
@@ -357,4 +360,45 @@ fn w26_a_new_version_repeats_and_loses_no_change_of_the_old_path() {
     world.run(|job| inserted(job, "b")).unwrap_err();
     world.run(|job| inserted(job, "a")).unwrap();
     world.has("1", &["old", "first", "new"]);
+}
+
+#[test]
+fn w26_a_new_step_before_a_recorded_read_stops_its_job() {
+    let world = World::new("state-reads-inserted");
+    world.start("100");
+    let payout = |job: &Job, version: &str, checks| {
+        job.send("PUT", "/version", version)?;
+        if checks {
+            job.step("check")?;
+        }
+        let amount = job.number()?;
+        job.set(0)?;
+        job.step_beside("approve", "50")?;
+        match version {
+            "1" => Err(Stop::Fails("down".to_owned())),
+            _ => job.step(&format!("pay-{amount}")),
+        }
+    };
+    world.run(|job| payout(job, "1", false)).unwrap_err();
+    let error = world.run(|job| payout(job, "2", true)).unwrap_err();
+    assert!(error.contains("job.version"), "{error}");
+    world.run(|job| payout(job, "2", false)).unwrap();
+    world.has("50", &["approve", "pay-100"]);
+}
+
+#[test]
+fn w25_a_job_stops_if_a_new_read_leads_to_a_change_that_its_replay_would_discard() {
+    let world = World::new("state-reads-further");
+    world.start("100");
+    let program = |job: &Job| {
+        let amount = job.number()?;
+        if amount > 120 {
+            job.send("PUT", "/maps/m/large", "")?;
+        }
+        job.step_beside("charge", "150")?;
+        job.set(amount + 1)
+    };
+    world.run(program).unwrap_err();
+    let error = world.run(program).unwrap_err();
+    assert!(error.contains("a further change"), "{error}");
 }

@@ -24,7 +24,7 @@ const ACTED_ON_BYTES: usize = 128 << 10;
 fn raised_after_acting(step: &str, error: &StoredError) -> String {
     let until = match error.is_parallel {
         true => " until the job is resumed",
-        false => "",
+        false => ", even if the job is resumed",
     };
     format!(
         "the job has raised the error of the step {step:?} after acting on it, so the step does not run again{until}; \
