@@ -183,6 +183,8 @@ funk::declare_mutants! {
     UnreportedVersionStops = "unreported-version-stops",
     /// After an inserted step, the rest of a job's old path reads the present entity (rule W26).
     NewStepLosesReads = "new-step-loses-reads",
+    /// Older code continues a wait for an event that newer code has left (rule W26).
+    OlderWaitTakesEvents = "older-wait-takes-events",
     /// A change that only the new reply to an outdated read leads to is discarded (rule W25).
     RefreshDiscardsChange = "refresh-discards-change",
     /// A step whose result cannot be stored runs again (rule W6).

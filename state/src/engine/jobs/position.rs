@@ -134,6 +134,11 @@ impl Tracker {
         self.is_behind || self.reads.is_replaying() || self.commits < self.position.commits
     }
 
+    /// Whether the attempt has yet to reach a position that newer code has stored. The job has `begun` under this version.
+    pub(crate) fn is_behind_newer_code(&self, begun: u32) -> bool {
+        self.is_behind && self.position.version > self.version.max(begun)
+    }
+
     /// The steps and waits at which the owner must see a replay arrive.
     pub(crate) fn landmarks(&self) -> impl Iterator<Item = &Point> {
         self.reads.ends().chain(&self.position.point)

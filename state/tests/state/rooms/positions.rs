@@ -305,3 +305,27 @@ fn w26_a_wait_that_becomes_a_race_takes_no_event_in_any_version() {
         assert_eq!(world.await_posts("a", 3).await, [1, 2, 3]);
     });
 }
+
+#[test]
+fn w26_older_code_takes_no_event_in_a_wait_that_newer_code_has_left() {
+    simulate(async {
+        let mut world = World::with(rooms).await;
+        program(|job| answer(job, false));
+        world.order().await;
+        world.await_wait("post").await;
+        program(|job| answer(job, true));
+        world.restart_with(version_2).await;
+        world.send_post(1).await;
+        world.await_posts("a", 1).await;
+        world.await_wait("post or stop").await;
+
+        program(|job| answer(job, false));
+        world.restart_with(rooms).await;
+        world.send_post(2).await;
+        let error = world.await_error().await;
+        assert!(error.contains("could lose an event"), "{error}");
+        program(|job| answer(job, true));
+        world.restart_with(version_2).await;
+        assert_eq!(world.await_posts("a", 2).await, [1, 2]);
+    });
+}

@@ -8,6 +8,7 @@ use crate::engine::jobs::waits::PendingWait;
 use crate::format::steps::{
     Deadline, HANDLER, Source, begun_row, event_row, map_of, step_row, wait_row,
 };
+use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::{Attempt, check_name};
 use crate::types::error::Error;
 use crate::types::items::Items;
@@ -132,8 +133,17 @@ impl Steps<'_> {
             let source = self.first_stored(job, wait).await?;
             return Ok(source.map_or(Found::Nothing, |_| Found::Shared));
         };
-        let has_open_steps =
-            stored.winner.is_none() && !stored.timed_out && wait.steps().next().is_some();
+        let is_open = stored.winner.is_none() && !stored.timed_out;
+        let has_open_steps = is_open && wait.steps().next().is_some();
+        // Newer code has gone on without this wait, which would now take the event of a later round.
+        let begun = attempt.version.unwrap_or(1);
+        if is_open
+            && matches!(wait.deadline.sources[..], [Source::Event(_)])
+            && attempt.read(|state| state.tracker.is_behind_newer_code(begun))
+            && !mutated(Mutant::OlderWaitTakesEvents)
+        {
+            return Ok(Found::Nothing);
+        }
         match has_open_steps && self.failed_step(attempt, wait).await?.is_none() {
             true => Ok(Found::Begun),
             false => Ok(Found::Outcome),
