@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from .history import Attempt, History, require
-from .scenario import WAITS, Json, Released, all_operations
+from .scenario import Json, Released, all_operations
 
 # A scope, and the name of an operation.
 Effect = tuple[str | None, str]
@@ -88,8 +88,8 @@ class Effects:
         has_ended = any(event["type"] in ("return", "raise") for event in attempt.events)
         if self.is_unversioned:
             return bool(new) or has_ended
-        takes_events = any(call.operation["op"] == "event" or call.operation.get("events") for call in new)
-        if takes_events and any((call.outcome or {}).get("value") and call.operation["op"] in WAITS for call in others):
+        # A wait may have taken an event although its attempt has logged no outcome.
+        if all(any(call.operation["op"] == "event" or call.operation.get("events") for call in calls) for calls in (new, others)):
             return True
         # A higher version does not help if the other release has used the entity outside steps. The entry of its end counts too.
         has_used_entity = self.has_effects or any(event["type"] == "return" for other in older for event in other.events)

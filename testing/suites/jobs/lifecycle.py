@@ -234,7 +234,8 @@ class Lifecycle:
 
     def _unseen(self, state: State) -> Iterator[State]:
         """The commits that can happen without an event."""
-        for call in state.pending:
+        # A job that is retried calls the same wait in each attempt.
+        for call in {(_identity(call), call.attempt.release): call for call in state.pending}.values():
             yield from _decide(state, call)
         if "return" in state.endings or (state.phase is Phase.COMPENSATING and not self.compensates):
             yield from self._end(state)
