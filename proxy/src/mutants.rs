@@ -19,8 +19,6 @@ funk::declare_mutants! {
     OutdatedTryCommits = "outdated-try-commits",
     /// A job writes back what it has read, although that has changed since (rule W25).
     JobOverwritesChange = "job-overwrites-change",
-    /// A read is made anew although the job has written over it, so that change is made twice (rule W25).
-    RefreshDoublesChange = "refresh-doubles-change",
     /// Timers, messages and jobs may take all workers of the program (rule Q6).
     BackgroundTakesAllWorkers = "background-takes-all-workers",
     /// A probe that waits behind requests fails (rule Q7).

@@ -185,8 +185,8 @@ funk::declare_mutants! {
     NewStepLosesReads = "new-step-loses-reads",
     /// Older code continues a wait for an event that newer code has left (rule W26).
     OlderWaitTakesEvents = "older-wait-takes-events",
-    /// A change that only the new reply to an outdated read leads to is discarded (rule W25).
-    RefreshDiscardsChange = "refresh-discards-change",
+    /// A merge takes the job's side of a field that both have changed (rule W25).
+    MergeHidesConflict = "merge-hides-conflict",
     /// A step whose result cannot be stored runs again (rule W6).
     UnstorableResultRetried = "unstorable-result-retried",
     /// The result of a step does not reset the job's attempts (rule W7).

@@ -69,6 +69,13 @@ pub(super) fn version(value: &[u8]) -> u64 {
     version().unwrap_or(1)
 }
 
+/// Splits a value into the line with its version, which may be empty, and the rest.
+pub(super) fn split_version(value: &[u8]) -> (&[u8], &[u8]) {
+    let end = value.iter().position(|byte| *byte == b'\n');
+    let end = end.filter(|_| version(value) > 1);
+    value.split_at(end.map_or(0, |end| end + 1))
+}
+
 fn require(has_flag: bool, text: &str) -> Result<(), Fault> {
     has_flag.then_some(()).ok_or_else(|| Fault::invalid(text))
 }

@@ -64,9 +64,11 @@ def test_changes_messages_and_calls_outside_steps_take_effect_once(key: str) -> 
 
 
 @pytest.mark.parametrize("kind", [plain, reverted], ids=str)
-def test_a_job_overwrites_no_change_that_it_has_not_seen_and_cannot_catch_that(key: str, kind: Kind[dict[str, int]]) -> None:
+def test_a_job_overwrites_no_change_that_it_has_not_seen(key: str, kind: Kind[dict[str, int]]) -> None:
+    with transaction(key, kind=kind) as entity:
+        entity.set({"packed": 0})
     run(key, "overwrite", attempts=1, kind=kind)
-    assert (value(key, kind), plain.call_sync(key, Runs())) == ({"meanwhile": 1, "packed": 1}, ["went on"])
+    assert (value(key, kind), plain.call_sync(key, Runs())) == ({"meanwhile": 1, "packed": 1}, ["read", "went on"])
 
 
 def test_a_second_start_compensates_the_first_job(key: str) -> None:

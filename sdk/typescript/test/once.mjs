@@ -37,8 +37,6 @@ const Refuse = message('Refuse');
 sellers.on(Refuse, () => setTimeout(50).then(() => Promise.reject(new Error('refused'))));
 sellers.job('forget-call', (job) => void job.call(sellers, `${job.key}-callee`, Refuse()));
 
-/** The keys whose jobs have caught the error of a commit. */
-const caught = new Set();
 const Move = message('Move');
 
 for (const kind of [sellers, reverting]) {
@@ -49,8 +47,8 @@ for (const kind of [sellers, reverting]) {
     const store = () => job.set({ ...order, status: 'packed' });
     if (how === 'step') return job.step('store', store);
     store();
-    if (how === 'commit') await job.commit().catch(() => caught.add(job.key));
-    job.setResult(caught.has(job.key) ? 'caught' : null);
+    if (how === 'commit') await job.commit();
+    job.setResult(null);
   });
 }
 

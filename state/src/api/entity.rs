@@ -102,18 +102,18 @@ impl<T: EntityState> Entity<T> {
 
     /// Rule W23: records what this update of a job reads, or gives it what an earlier attempt has read.
     ///
-    /// Returns the number of the read if that has replaced the state. The entity must then not be committed.
-    pub(super) fn observe(&mut self, job: Arc<Attempt>) -> Result<Option<u32>, Error> {
-        let (state, number) = job.observe_state(self.draft.content.state.as_ref());
+    /// Returns whether that has replaced the state. The entity must then not be committed.
+    pub(super) fn observe(&mut self, job: Arc<Attempt>) -> Result<bool, Error> {
+        let state = job.observe_state(self.draft.content.state.as_ref());
         self.job = Some(job);
         if state == self.draft.content.state {
-            return Ok(None);
+            return Ok(false);
         }
         let (schema, key) = (self.execution.shell.kinds.schema::<T>()?, self.draft.key());
         let value = state.as_ref().map(|state| schema.decode(key, state));
         self.value = value.transpose()?.unwrap_or_default();
         (self.draft.content.state, self.draft.is_own) = (state, false);
-        Ok(number)
+        Ok(true)
     }
 
     /// The entity's key.

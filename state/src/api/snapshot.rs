@@ -73,7 +73,7 @@ impl<T: EntityState> Snapshot<T> {
         }
         let mut content = shell.records.snapshot(request.owned, &record).await?;
         if let Some(job) = job.as_ref().filter(|_| !is_in_step()) {
-            (content.state, _) = job.observe_state(content.state.as_ref());
+            content.state = job.observe_state(content.state.as_ref());
         }
         let value = content
             .state

@@ -1,4 +1,4 @@
-//! [`Position`]: how far the code of a job has come, and [`Record`]: what it has read on the way (rules W23, W25 and W26).
+//! [`Position`]: how far the code of a job has come, and [`Segment`]: what it has read on the way (rules W23 and W26).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const POSITION: &str = "position";
 /// The row with the [`Position`] of the handler of the job's failure.
 pub(crate) const HANDLER_POSITION: &str = "handler-position";
-/// Begins the rows with a [`Record`]. They sort last, so that pages can end before them.
+/// Begins the rows with a [`Segment`]. They sort last, so that pages can end before them.
 pub(crate) const READS: &str = "~read/";
 
 /// Begins the records of a job, or of the handler of its failure after so many resumptions.
@@ -48,18 +48,8 @@ pub(crate) struct Position {
     pub(crate) is_parallel: bool,
     /// Whether a higher version has left the old path, and has yet to pass the changes that were carried on it (rule W26).
     pub(crate) is_in_doubt: bool,
-    /// The number of rows with a [`Record`].
+    /// The number of rows with a [`Segment`].
     pub(crate) records: u32,
-    /// The number of a recorded read that the next attempt makes anew (rule W25).
-    pub(crate) outdated: Option<u32>,
-}
-
-/// Stored by position.
-#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Record {
-    Reads(Segment),
-    /// Replaces the reply of the read with this number. The reads of all segments are numbered from 0.
-    Refreshed(u32, Bytes),
 }
 
 /// The reads that have preceded one step, wait or explicit commit. Stored by position.

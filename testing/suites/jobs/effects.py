@@ -95,19 +95,16 @@ class Effects:
         has_used_entity = self.has_effects or any(event["type"] == "return" for other in older for event in other.events)
         return (bool(new) or has_ended) and has_used_entity
 
-    def _is_outdated(self, attempt: Attempt) -> bool:
-        """W25: whether the attempt stores its copy of the value again, after another change. A new read would repeat its first change."""
-        counted = [event for event in self.history.committed if "count" in event and not self.history.counter(event)]
-        for event in attempt.events:
-            if event["type"] == "effect" and "again" in event["operation"] and "row" not in event["operation"]:
-                name = event["operation"]["name"]
-                first = (attempt.scope, name.removesuffix("-again"))
-                if first[1] != name and first in self.changes and self._effect(event) not in self.changes and len(counted) > event["count"]:
-                    return True
-        return False
+    def _has_conflict(self, attempt: Attempt) -> bool:
+        """W25: whether the attempt stores its copy of the value, although the handler of the job's failure has changed the same field."""
+        rewrites = [event for event in self.events if event["operation"]["op"] == "rewrite" and "row" not in event["operation"]]
+        own = [self._effect(event) for event in rewrites if self.history.attempts[event["attempt"]] is attempt]
+        start = min((other.start for other in self.history.attempts.values() if other.scope == attempt.scope), default=0)
+        others = [event for event in rewrites if event["at"] > start and self._effect(event)[0] != attempt.scope]
+        return any(effect not in self.changes for effect in own) and any(event["entry"] in self.history.entries for event in others)
 
     def stopped_scopes(self) -> set[str | None]:
         """The scopes that stop with a loud error in each attempt. One attempt may only have been cut off, and the last may still be on its way."""
         latest = list(self.history.attempts.values())[-3:]
-        stops = Counter(attempt.scope for attempt in latest if self._may_stop_at_an_edit(attempt) or self._is_outdated(attempt))
+        stops = Counter(attempt.scope for attempt in latest if self._may_stop_at_an_edit(attempt) or self._has_conflict(attempt))
         return {scope for scope, count in stops.items() if count > 1}

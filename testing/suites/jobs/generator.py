@@ -103,8 +103,7 @@ class Generator:
         rewrite = {"op": "rewrite", "name": self.name("e"), "body": body}
         if self.follows_reads and self.chance(0.6):
             rewrite |= {"body": body * self.chance(0.5), "again": [self.sleep()], **self.random.choice(COUNTERS)}
-        # A conflict repeats the read (W25). The step keeps earlier operations from sharing it.
-        return [self.step(failing=0), rewrite]
+        return [rewrite]
 
     def branch(self, depth: int) -> Json:
         """Most branches change the counter that has chosen them, as a job does that stores its status."""
@@ -243,9 +242,8 @@ class Generator:
 
     def add_and_remove(self, block: Block) -> None:
         """Leaves some operations out of one release."""
-        for operation, following in itertools.zip_longest(block, block[1:]):
-            # A `rewrite` needs the step before it.
-            if "only" in operation or (following and following["op"] == "rewrite"):
+        for operation in block:
+            if "only" in operation:
                 continue
             has_effects = any(each["op"] in ("effect", "rewrite") for each in operations([operation]))
             if not has_effects and operation["op"] not in ("wait", "event", "race") and self.chance(0.2):

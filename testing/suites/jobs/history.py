@@ -18,7 +18,7 @@ The `position` orders the events of all keys, and the `time` is in seconds.
   write      the try `token` has appended an entry, after reading `count` if it has that. `commit` and `committed` enclose a commit
   hold       the try `token` waits for the driver
   end        the try `token` has reached its last word, `how`
-  effect     the job has run the `operation` outside any step, after reading `count` if it has that
+  effect     the job has run the `operation` outside any step, after reading `count` if it has that. That is null for an increment that may be merged
   read       the operation `name` has read the `value` of its counter outside any step. It has a `row`, or null
   done       the effect `name` has been committed by itself, as a call is
   restart    an update has started the job anew

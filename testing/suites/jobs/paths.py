@@ -46,7 +46,7 @@ class Paths:
         return ((first, second) for first, second in combinations(filter(self.acts.get, self.acts), 2) if first.scope == second.scope)
 
     def _reads(self, attempt: Attempt) -> dict[Read, Json]:
-        """The events that have read a counter, each with `value`. The read of a `rewrite` is missing, because a conflict repeats it (W25)."""
+        """The events that have read a counter, each with `value`."""
         reads, uses = dict[Read, Json](), Counter[str]()
         for event in attempt.events:
             # From here on, the job's own code is a parallel branch.

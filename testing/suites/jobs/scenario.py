@@ -26,7 +26,8 @@ Two operations with the same `edit` stand for each other in the two releases: a 
   race       the same with `signals`, `events` and `steps`
   effect     `name`, and `how` it acts outside any step: `write` and `add` as below, or `send` and `call` to the bank of the same key.
              `commit` sends and commits at once. So does an `add` that `commits`
-  rewrite    `name` and `body`. It reads the counter, runs the body, and stores the successor of what it has read.
+  rewrite    `name` and `body`. It reads the counter, runs the body, and stores its copy with an increment.
+             In the SDKs the counter is the sum of two fields, of which only a `rewrite` changes the second, so funk can merge it (W25).
              If it has the operations `again`, it then runs those, and stores the next number. Rust reads only in the update that stores
   branch     `name`. It reads the counter, and runs `body` if that is even, or else `otherwise`
   while      `name` and `rounds`. It reads the counter and runs that round, until there is none. Each round has one `add` for that counter

@@ -167,12 +167,12 @@ class Steps:
         for tries in self.tries.values():
             finished = {each for each in tries if self._has_committed_its_end(each)} | (self.stored & {*tries})
             require(len(finished) <= 1, "atomicity", f"the changes or results of these were all committed: {sorted(map(str, finished))}")
-        counters = defaultdict[object, list[int]](list)
+        counters = defaultdict[object, list[int | None]](list)
         for event in self.history.committed:
             if "count" in event:
                 counters[self.history.counter(event)].append(event["count"])
         for counts in counters.values():
-            require(counts == list(range(len(counts))), "atomicity", f"the committed increments have read {counts}")
+            require(all(count in (None, number) for number, count in enumerate(counts)), "atomicity", f"the committed increments have read {counts}")
 
     def check_losers(self) -> None:
         """W8: a race discards the changes of the steps that lose."""

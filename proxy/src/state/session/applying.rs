@@ -29,9 +29,6 @@ impl Session {
                 Box::pin(self.unsaved.settle_for(&operation, entity, blob)).await?;
             }
         }
-        if self.admission.job.is_some() {
-            Box::pin(self.check_overwrite(&operation)).await?;
-        }
         match operation {
             Operation::Get => {
                 let blob = self.lock().await?;

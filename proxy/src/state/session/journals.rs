@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use funk_state::internal::blob::Effects;
 use http::StatusCode;
 
-use super::overwrites::{Overwrite, read_by};
+use super::bases::{Base, Branch, Unsettled, Write, read_by};
 use super::replays::{Question, add_effect};
 use super::{Session, Transaction};
 use crate::mutants::{Mutant, mutated};
 use crate::state::collections::hash;
 use crate::state::fault::Fault;
-use crate::state::operation::{Operation, Step};
+use crate::state::operation::{Change, Operation, Step};
 use crate::state::reply::Reply;
 use crate::state::steps::LOST;
 
@@ -20,19 +20,17 @@ const MAX_JOURNAL_BYTES: usize = 16 << 20;
 /// An upper bound of what an operation takes beside its values.
 const ENTRY_BYTES: usize = 256;
 
-/// The id of the step whose try an operation belongs to. `None` is the job's own code.
-pub(super) type Branch = Option<String>;
-
 /// The operations of one branch since its last commit.
 #[derive(Default)]
 struct Journal {
-    /// Each with the hash of its reply.
-    entries: Vec<(Operation, u64)>,
+    /// Each with the hash of its reply, and a write with its base (rule W25).
+    entries: Vec<(Operation, u64, Option<Base>)>,
+    unsettled: Unsettled,
     bytes: usize,
     has_changes: bool,
     effects: Effects,
-    /// The first write of a replay that would replace an unseen change (rule W25).
-    deferred: Option<Overwrite>,
+    /// Why the first write of a replay that has a conflict cannot be committed (rule W25).
+    deferred: Option<String>,
     /// Whether it can no longer be repeated with the replies that the program has seen.
     is_outdated: bool,
 }
@@ -42,13 +40,13 @@ impl Journal {
         self.bytes > MAX_JOURNAL_BYTES
     }
 
-    fn record(&mut self, operation: Operation, reply: &Reply) {
+    fn record(&mut self, operation: Operation, reply: &Reply, base: Option<Base>) {
         self.has_changes |= operation.is_change();
         add_effect(&mut self.effects, &operation);
         self.bytes += operation.bytes() + ENTRY_BYTES;
         match self.is_too_long() {
             true => self.entries = Vec::new(),
-            false => self.entries.push((operation, digest(reply))),
+            false => self.entries.push((operation, digest(reply), base)),
         }
     }
 }
@@ -130,19 +128,19 @@ impl Journals {
         self.current.is_none() && !self.is_in_plain_step
     }
 
-    pub(super) fn defer(&mut self, overwrite: Overwrite) {
+    pub(super) fn defer(&mut self, reason: String) {
         let journal = self.all.entry(self.current.clone()).or_default();
-        journal.deferred.get_or_insert(overwrite);
+        journal.deferred.get_or_insert(reason);
     }
 
-    pub(super) fn deferred(&self) -> Option<&Overwrite> {
-        self.all.get(&self.current)?.deferred.as_ref()
+    pub(super) fn deferred(&self) -> Option<&str> {
+        self.all.get(&self.current)?.deferred.as_deref()
     }
 
     /// Removes the current branch's journal, and returns its operations on the job itself.
     pub(super) fn take_steps(&mut self) -> Vec<Operation> {
         let journal = self.all.remove(&self.current).unwrap_or_default();
-        let operations = journal.entries.into_iter().map(|(operation, _)| operation);
+        let operations = journal.entries.into_iter().map(|(operation, ..)| operation);
         Vec::from_iter(operations.filter(|it| matches!(it, Operation::Step(_))))
     }
 
@@ -157,7 +155,16 @@ impl Session {
     /// A try of the step with this id begins.
     pub(super) fn begin_try(&mut self, id: &str) {
         self.journals.begin_try(id);
-        self.reads.forget_try(id);
+        self.bases.forget_try(id);
+    }
+
+    /// The writes of the current branch are committed.
+    pub(super) fn settle_bases(&mut self) {
+        let Journals { all, current, .. } = &mut self.journals;
+        if let Some(journal) = all.get_mut(current) {
+            self.bases
+                .settle(current, std::mem::take(&mut journal.unsettled));
+        }
     }
 
     /// An id that the proxy has not given out is that of a step which the program has begun with a permit.
@@ -174,11 +181,22 @@ impl Session {
         let Some(job) = self.admission.job.clone() else {
             return self.apply(operation).await;
         };
-        let (mut question, mut written) = (None, None);
-        if self.journals.is_own_code() {
-            question = Question::of(&operation);
-            written = self.reads.note_write(&job, &operation);
-        }
+        let is_own_code = self.journals.is_own_code();
+        let question = Question::of(&operation).filter(|_| is_own_code);
+        let write = Write::of(&operation).filter(|write| {
+            self.bases
+                .is_watched(&self.journals.current, write.target())
+        });
+        let target = write.as_ref().map(Write::target);
+        let written = write.map(|write| write.to_base(is_own_code.then_some(&*job)));
+        let clears_rows = matches!(
+            operation,
+            Operation::Delete | Operation::Change(Change::ClearMap(_))
+        );
+        let ends_try = matches!(
+            operation,
+            Operation::Step(Step::Finish { .. } | Step::Fail(..))
+        );
         let read = read_by(&operation);
         let has_no_try = match &operation {
             Operation::Step(Step::Begin { has_tries, .. }) => Some(!has_tries),
@@ -195,18 +213,35 @@ impl Session {
             self.journals.is_in_plain_step =
                 has_no_try && matches!(reply, Reply::Status(StatusCode::CREATED, _));
         }
-        let (reply, number) = match question {
+        let reply = match question {
             Some(question) => question.reply(&job, reply),
-            None => (reply, None),
+            None => reply,
         };
+        let Journals { all, current, .. } = &mut self.journals;
+        let mut none = Unsettled::new();
+        let unsettled = all
+            .get_mut(current)
+            .map_or(&mut none, |it| &mut it.unsettled);
         if let (Some(target), Reply::Value(value)) = (read, &reply) {
-            let branch = &self.journals.current;
-            self.reads.add(branch, target, value.as_deref(), number);
+            self.bases
+                .add_read(current, unsettled, target, value.clone());
         }
-        if let Some((target, digest)) = written {
-            self.reads.add_written(target, digest);
+        if clears_rows {
+            self.bases.forget_rows(unsettled);
+        }
+        unsettled.extend(target.zip(written));
+        if let Some(id) = current.as_ref().filter(|_| ends_try) {
+            self.bases.forget_try(id);
         }
         Ok(reply)
+    }
+
+    /// The base of a write of the current branch, unless that is unconditional.
+    fn base_of(&self, operation: &Operation) -> Option<Base> {
+        let Journals { all, current, .. } = &self.journals;
+        let unsettled = all.get(current).map(|journal| &journal.unsettled);
+        let target = Write::of(operation)?.target();
+        self.bases.get(current, unsettled, target).cloned()
     }
 
     async fn apply_in_journal(&mut self, operation: Operation) -> Result<Reply, Fault> {
@@ -242,11 +277,13 @@ impl Session {
             Box::pin(self.discard_if_replayed(&operation)).await?;
         }
         let copy = operation.is_repeatable().then(|| operation.clone());
-        let reply = self.apply(operation).await?;
+        let base = self.base_of(&operation);
+        let reply = self.apply_merged(operation, base.as_ref()).await?;
         if let Some(operation) = copy {
             let journal = self.journals.all.entry(self.journals.current.clone());
-            journal.or_default().record(operation, &reply);
+            journal.or_default().record(operation, &reply, base);
         } else if !self.is_locked() {
+            self.settle_bases();
             self.journals.clear();
         }
         Ok(reply)
@@ -262,7 +299,7 @@ impl Session {
         if let Some(job) = &self.admission.job {
             job.reach_end(self.journals.effects())?;
         }
-        self.check_deferred_overwrite()
+        self.check_merges()
     }
 
     /// Makes the open transaction have the current branch's journal, and nothing else. Cancel safe.
@@ -278,10 +315,10 @@ impl Session {
         let mut next = 0;
         while let Some(journal) = self.journals.all.get_mut(&branch) {
             journal.is_outdated |= journal.is_too_long();
-            let Some((operation, seen)) = journal.entries.get(next).cloned() else {
+            let Some((operation, seen, base)) = journal.entries.get(next).cloned() else {
                 break;
             };
-            if digest(&self.apply(operation).await?) != seen {
+            if digest(&self.apply_merged(operation, base.as_ref()).await?) != seen {
                 let journal = self.journals.all.entry(branch.clone()).or_default();
                 journal.is_outdated = true;
             }

@@ -1,6 +1,7 @@
 //! The transactions behind one state URL, one after another. The first operation of each locks the key.
 
 mod applying;
+mod bases;
 mod journals;
 mod overwrites;
 mod replays;
@@ -28,8 +29,8 @@ use super::trace::Trace;
 use super::unsaved::Unsaved;
 use super::urls::Url;
 use crate::mutants::{Mutant, mutated};
+use bases::Bases;
 use journals::Journals;
-use overwrites::Reads;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -70,7 +71,7 @@ pub(super) struct Session {
     saving: Option<Use>,
     causes: Causes,
     journals: Journals,
-    reads: Reads,
+    bases: Bases,
     /// The request's body, if it is to be read ahead before the key is locked.
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
@@ -119,7 +120,7 @@ impl Session {
             saving: None,
             causes: Causes::default(),
             journals: Journals::default(),
-            reads: Reads::default(),
+            bases: Bases::default(),
             upload: None,
             pending: None,
             trace: Trace::default(),

@@ -1,182 +1,105 @@
-//! Keeps a job from overwriting a change that it has not seen (rule W25).
+//! Merges a job's write with the changes that it has not seen, or else stops the job (rule W25).
 
-use std::collections::{BTreeMap, BTreeSet};
+use funk_state::internal::blob::{Conflict, merge};
+use funk_state::limits::{MAX_ROW_BYTES, MAX_STATE_BYTES};
 
-use funk_state::internal::blob::{Attempt, digest};
-
-use super::Session;
-use super::journals::Branch;
+use super::bases::{Base, Write};
+use super::{Session, Transaction};
 use crate::mutants::{Mutant, mutated};
-use crate::state::collections::{self, hash};
+use crate::state::collections;
 use crate::state::fault::Fault;
-use crate::state::operation::{Change, Operation, Read};
+use crate::state::operation::{Change, Operation};
+use crate::state::protocol::split_version;
+use crate::state::reply::Reply;
 
-/// So many rows of one attempt are watched.
-const MAX_ROWS: usize = 1 << 16;
-
-/// The hash of a row's map and item. `None` is the entity's value.
-pub(super) type Target = Option<u64>;
-/// A row's map and item. `None` is the entity's value.
-type Place<'a> = Option<(&'a str, &'a [u8])>;
-
-fn target_of(place: Place<'_>) -> Target {
-    place.map(hash)
+/// The error of a job that cannot store the value, or a row of this map.
+fn refusal(map: Option<&str>, why: &str) -> String {
+    let what = map.map_or("the entity's value".to_owned(), |map| {
+        format!("a row of the map {map:?}")
+    });
+    format!(
+        "{what} has changed since the job read it, and the job's copy cannot be merged with it, because {why}; \
+         read it again just before you change it, or use update_once"
+    )
 }
 
-/// The value or the single row that an operation reads.
-pub(super) fn read_by(operation: &Operation) -> Option<Target> {
-    match operation {
-        Operation::Get | Operation::Snapshot(None) => Some(None),
-        Operation::Read(Read::Row(map, item)) | Operation::Snapshot(Some(Read::Row(map, item))) => {
-            Some(target_of(Some((map, item))))
-        }
-        _ => None,
+/// What to store in place of a write, or why there is nothing.
+fn merged(base: &Base, write: &Write<'_>, present: Option<&[u8]>) -> Result<Vec<u8>, String> {
+    let (Some(ours), Some(theirs)) = (write.value, present) else {
+        return Err("one of them is deleted".to_owned());
+    };
+    let base = base.value.as_deref();
+    let base = base.ok_or("it did not exist then, or the job has read too many rows")?;
+    let [base, ours, theirs] = [base, ours, theirs].map(split_version);
+    if base.0 != ours.0 || base.0 != theirs.0 {
+        return Err("its version has changed".to_owned());
     }
-}
-
-/// The value or the single row that an operation replaces, and with what.
-fn written_by(operation: &Operation) -> Option<(Place<'_>, Option<&[u8]>)> {
-    match operation {
-        Operation::Put(value) => Some((None, Some(value))),
-        Operation::Delete => Some((None, None)),
-        Operation::Change(Change::Row(map, item, value)) => {
-            Some((Some((map, item)), value.as_deref()))
-        }
-        _ => None,
-    }
-}
-
-/// What a job knows of a value or a row.
-struct Seen {
-    /// The digest of what its own code has last read, and those of what the job has since written over that.
-    digests: BTreeSet<u64>,
-    /// The number of that read, unless the job's own code has written since. A new reply would then have that change twice.
-    refreshable: Option<u32>,
-}
-
-/// A write that would replace an unseen change.
-#[derive(Clone)]
-pub(super) struct Overwrite {
-    what: String,
-    refreshable: Option<u32>,
-}
-
-impl Overwrite {
-    fn halt(&self, job: &Attempt) -> Fault {
-        let reason = format!(
-            "{} has changed since the job read it, so the job cannot store its copy; \
-             read it again just before you change it, or use update_once",
-            self.what
-        );
-        job.halt_outdated(reason, self.refreshable).into()
-    }
-}
-
-/// What the branches of a job have read.
-#[derive(Default)]
-pub(super) struct Reads {
-    own: BTreeMap<Target, Seen>,
-    /// What each try has read by itself, by the id of its step. The try's journal checks those reads (rule W13).
-    tries: BTreeMap<String, BTreeSet<Target>>,
-}
-
-impl Reads {
-    /// `number` is that of a recorded read.
-    pub(super) fn add(
-        &mut self,
-        branch: &Branch,
-        target: Target,
-        value: Option<&[u8]>,
-        number: Option<u32>,
-    ) {
-        let is_watched = self.own.contains_key(&target);
-        match branch {
-            Some(id) if is_watched => _ = self.tries.entry(id.clone()).or_default().insert(target),
-            None if is_watched || target.is_none() || self.own.len() < MAX_ROWS => {
-                let seen = Seen {
-                    digests: [digest(&value)].into(),
-                    refreshable: number,
-                };
-                self.own.insert(target, seen);
-            }
-            _ => {}
-        }
-    }
-
-    /// Notes a write of the job's own code, and returns what to [add](Self::add_written) once it is applied.
-    ///
-    /// A replay gets the digest of the write that was committed, because its own may have another time in it.
-    pub(super) fn note_write(&self, job: &Attempt, operation: &Operation) -> Option<(Target, u64)> {
-        let (place, written) = written_by(operation)?;
-        let target = Some(target_of(place)).filter(|target| self.own.contains_key(target))?;
-        Some((target, job.observe_as(&("write", place), digest(&written))))
-    }
-
-    pub(super) fn add_written(&mut self, target: Target, digest: u64) {
-        if let Some(seen) = self.own.get_mut(&target) {
-            seen.digests.insert(digest);
-            seen.refreshable = seen
-                .refreshable
-                .filter(|_| mutated(Mutant::RefreshDoublesChange));
-        }
-    }
-
-    pub(super) fn forget_try(&mut self, id: &str) {
-        self.tries.remove(id);
-    }
-
-    /// Whether a write of this branch may be based on a read of the job's own code.
-    fn is_watched(&self, branch: &Branch, target: Target) -> bool {
-        let of_try = branch.as_ref().and_then(|id| self.tries.get(id));
-        self.own.contains_key(&target) && of_try.is_none_or(|read| !read.contains(&target))
+    let json = merge(base.1, ours.1, theirs.1).map_err(|conflict| match conflict {
+        Conflict::NoObject => "it is no JSON object".to_owned(),
+        Conflict::Field(path) => format!("both have changed the field {:?}", path.join(".")),
+    })?;
+    let value = [ours.0, json.as_bytes()].concat();
+    let limit = write.row.map_or(MAX_STATE_BYTES, |_| MAX_ROW_BYTES);
+    match value.len() <= limit {
+        true => Ok(value),
+        false => Err(format!("the result would exceed {limit} bytes")),
     }
 }
 
 impl Session {
-    /// Ends the attempt if an operation would replace something that has changed since the job has read it.
-    ///
-    /// In a replay that is usual, and matters only if the transaction [is committed](Self::check_deferred_overwrite).
-    pub(super) async fn check_overwrite(&mut self, operation: &Operation) -> Result<(), Fault> {
-        if let Operation::Delete | Operation::Change(Change::ClearMap(_)) = operation {
-            self.reads.own.retain(|target, _| target.is_none());
+    /// Applies an operation. A write with a `base` keeps what has changed since.
+    pub(super) async fn apply_merged(
+        &mut self,
+        mut operation: Operation,
+        base: Option<&Base>,
+    ) -> Result<Reply, Fault> {
+        if let Some(base) = base.filter(|_| !mutated(Mutant::JobOverwritesChange)) {
+            // Boxed, to keep the future of every request small.
+            Box::pin(self.merge_into(&mut operation, base)).await?;
         }
-        let (Some(job), Some((place, written))) =
-            (self.admission.job.clone(), written_by(operation))
-        else {
+        self.apply(operation).await
+    }
+
+    /// A conflict ends the attempt. In a replay it is usual, and matters only if the transaction [is committed](Self::check_merges).
+    async fn merge_into(&mut self, operation: &mut Operation, base: &Base) -> Result<(), Fault> {
+        let (Some(job), Some(write)) = (self.admission.job.clone(), Write::of(operation)) else {
             return Ok(());
         };
-        let target = target_of(place);
-        if !self.reads.is_watched(&self.journals.current, target) {
-            return Ok(());
-        }
         let blob = &*self.lock().await?;
-        let present = match place {
+        let present = match write.row {
             Some((map, item)) => collections::map(map).get(blob, item).await,
             None => Ok(blob.value()),
         };
-        let present = digest(&present.map_err(|error| job.excuse(error))?.as_deref());
-        let seen = self.reads.own.get_mut(&target).expect("it is watched");
-        if !seen.digests.contains(&present) && !mutated(Mutant::JobOverwritesChange) {
-            let overwrite = Overwrite {
-                what: place.map_or("the entity's value".to_owned(), |(map, _)| {
-                    format!("a row of the map {map:?}")
-                }),
-                refreshable: seen.refreshable,
-            };
-            if !(self.journals.is_own_code() && job.is_replaying()) {
-                return Err(overwrite.halt(&job));
-            }
-            self.journals.defer(overwrite);
+        let present = present.map_err(|error| job.excuse(error))?;
+        if base.has_seen(present.as_deref()) {
+            return Ok(());
         }
-        seen.digests.insert(digest(&written));
+        let merged = merged(base, &write, present.as_deref());
+        let merged = merged.map_err(|why| refusal(write.row.map(|(map, _)| map), &why));
+        match (merged, operation) {
+            (Ok(merged), Operation::Change(Change::Row(.., value))) => *value = Some(merged.into()),
+            (Ok(merged), operation) => {
+                *operation = Operation::Put(merged);
+                self.lock().await?.note_merge();
+            }
+            (Err(reason), _) if self.journals.is_own_code() && job.is_replaying() => {
+                self.journals.defer(reason);
+            }
+            (Err(reason), _) => return Err(job.halt(reason).into()),
+        }
         Ok(())
     }
 
     /// Call it before the current branch's changes are committed.
-    pub(super) fn check_deferred_overwrite(&self) -> Result<(), Fault> {
-        match self.admission.job.as_ref().zip(self.journals.deferred()) {
-            Some((job, overwrite)) => Err(overwrite.halt(job)),
-            None => Ok(()),
-        }
+    pub(super) fn check_merges(&self) -> Result<(), Fault> {
+        let reason = match (self.journals.deferred(), &self.transaction) {
+            (Some(reason), _) => reason.to_owned(),
+            (None, Transaction::Open(blob, _)) if blob.has_doubtful_terms() => {
+                refusal(None, "its index terms are set one by one")
+            }
+            _ => return Ok(()),
+        };
+        let job = self.admission.job.as_ref();
+        job.map_or(Ok(()), |job| Err(job.halt(reason).into()))
     }
 }

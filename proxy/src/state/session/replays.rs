@@ -59,14 +59,14 @@ impl Question {
         Some(Self(sort, name.to_owned(), details))
     }
 
-    /// What the job is to get in place of the entity's `present` reply, and the number of that read.
-    pub(super) fn reply(&self, job: &Attempt, present: Reply) -> (Reply, Option<u32>) {
+    /// What the job is to get in place of the entity's `present` reply.
+    pub(super) fn reply(&self, job: &Attempt, present: Reply) -> Reply {
         let Self(sort, name, details) = self;
         if *sort != "append" {
             job.note_read();
         }
         let observed = job.observe(&(sort, name, details), encode(&present));
-        (decode(&observed.reply).unwrap_or(present), observed.number)
+        decode(&observed).unwrap_or(present)
     }
 }
 
@@ -138,10 +138,12 @@ impl Session {
             _ => Ok(Verdict::Commit),
         };
         if verdict.map_err(|error| job.excuse(error))? == Verdict::Commit {
-            return self.check_deferred_overwrite();
+            return self.check_merges();
         }
         if effects != Effects::NONE {
             self.lock().await?.revert();
+            // An earlier attempt has committed these writes.
+            self.settle_bases();
             // Resuming a job deletes its result, so each attempt sets that again.
             for operation in self.journals.take_steps() {
                 self.apply(operation).await?;

@@ -4,11 +4,10 @@ import asyncio
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from funk_cluster import AsyncEntity, AsyncJob, Call, FunkError, Job, Kind
+from funk_cluster import AsyncEntity, AsyncJob, Call, Job, Kind
 
 plain = Kind("plain", dict[str, int])
 # Its values may be reverted, so a write needs to know the stored version.
@@ -150,10 +149,10 @@ async def outside(job: AsyncJob[dict[str, int]]) -> None:
 def overwrite(job: Job[dict[str, int]]) -> None:
     """A call changes the entity during the step."""
     counts = job.get()
+    runs[job.key].append("read")
     job.step("pack", lambda _: job.call(job._session.kinds[job._session.kind_name], job.key, Add("meanwhile")))
     job.set({**counts, "packed": 1})
-    with suppress(FunkError):
-        job.commit()
+    job.commit()
     runs[job.key].append("went on")
 
 

@@ -261,10 +261,10 @@ impl<T: EntityState> Job<T> {
             if !is_own {
                 return change(entity).await;
             }
-            let old_read = entity.observe(run.attempt.clone())?;
+            let is_old = entity.observe(run.attempt.clone())?;
             let result = change(entity).await;
             if result.is_ok() || Execution::required()?.keeps_changes() {
-                run.discard_if_replayed(location, old_read).await?;
+                run.discard_if_replayed(location, is_old).await?;
             }
             result
         });
@@ -330,11 +330,11 @@ impl Run {
 
     /// Rule W23: discards the changes of the running update if an earlier attempt has committed them.
     ///
-    /// `old_read` is the number of the read that has given it an earlier state than the present one.
+    /// `is_old` is the number of the read that has given it an earlier state than the present one.
     async fn discard_if_replayed(
         &self,
         location: &Location<'_>,
-        old_read: Option<u32>,
+        is_old: bool,
     ) -> Result<(), Error> {
         let execution = Execution::required()?;
         let Some(mut draft) = execution.take_draft()? else {
@@ -346,9 +346,9 @@ impl Run {
         };
         let mut steps = draft.steps(&self.shell.records);
         if steps.reach_commit(&self.attempt, effects).await? == Verdict::Commit {
-            if old_read.is_some() {
+            if is_old {
                 let reason = "a new update has got the entity as an earlier attempt has read it; in parallel branches and in new code, use update_once";
-                return Err(self.attempt.halt_outdated(reason.to_owned(), old_read));
+                return Err(self.attempt.halt(reason.to_owned()));
             }
             execution.give_back(Some(Box::new(|| Ok(draft))));
         }

@@ -548,8 +548,8 @@ impl AttemptState {
         self.halt.get_or_insert(why);
     }
 
-    pub(crate) fn halted(&self) -> Option<&Halt> {
-        self.halt.as_ref()
+    pub(crate) fn halted(&self) -> Option<&str> {
+        self.halt.as_deref()
     }
 
     /// Classifies the error with which the attempt will end, unless the job is to end for good.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::reads::{Observed, Reads};
-use crate::format::position::{Point, Position, Record};
+use super::reads::Reads;
+use crate::format::position::{Point, Position, Segment};
 use crate::mutants::{Mutant, mutated};
 
 /// So many explicit commits before the first step or wait are recognised.
@@ -74,19 +74,7 @@ pub enum Verdict {
 }
 
 /// Why the owner fails an attempt, whatever the program does next. That uses up none.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Halt {
-    pub(crate) reason: String,
-    /// The recorded read that the next attempt makes anew (rule W25).
-    pub(crate) outdated: Option<u32>,
-}
-
-impl From<String> for Halt {
-    fn from(reason: String) -> Self {
-        let outdated = None;
-        Self { reason, outdated }
-    }
-}
+pub(crate) type Halt = String;
 
 #[derive(Default)]
 pub(crate) struct Tracker {
@@ -116,11 +104,9 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    pub(crate) fn new(mut position: Position, records: Vec<Record>) -> Self {
-        let reads = Reads::new(records, position.outdated);
-        position.outdated = reads.outdated();
+    pub(crate) fn new(position: Position, segments: Vec<Segment>) -> Self {
         Self {
-            reads,
+            reads: Reads::new(segments),
             is_enabled: true,
             is_behind: position.point.is_some(),
             version: 1,
@@ -160,11 +146,10 @@ impl Tracker {
     }
 
     /// The job's own code reads something, to which the entity now has this `reply`.
-    pub(crate) fn observe(&mut self, key: u64, reply: Bytes) -> Observed {
-        let number = None;
+    pub(crate) fn observe(&mut self, key: u64, reply: Bytes) -> Bytes {
         match self.is_enabled {
             true => self.reads.observe(key, reply),
-            false => Observed { reply, number },
+            false => reply,
         }
     }
 
@@ -221,13 +206,6 @@ impl Tracker {
             false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
         self.carry(effects, is_repeat);
-        let has_further_change = !was_parallel && self.carried > self.position.carried;
-        if has_further_change
-            && self.reads.is_refreshing()
-            && !mutated(Mutant::RefreshDiscardsChange)
-        {
-            return Err(format!("{OTHER_PATH}, with a further change; {READ_AGAIN}").into());
-        }
         if !self.is_behind {
             self.move_on(arrival, point);
         }
@@ -281,9 +259,8 @@ impl Tracker {
         }
         self.reads.end_segment(None);
         self.reads.check_size()?;
-        match &mut self.position.point {
-            Some(point) if self.is_behind => point.commits += 1,
-            _ => self.keep_refreshed(),
+        if let Some(point) = self.position.point.as_mut().filter(|_| self.is_behind) {
+            point.commits += 1;
         }
         if !mutated(Mutant::LastCommitRepeats) {
             self.position.commits = self.commits;
@@ -389,7 +366,7 @@ impl Tracker {
     /// Fails for changes that may or may not be among them.
     fn check_doubt(&self, effects: Effects) -> Result<(), Halt> {
         match self.position.is_in_doubt && effects != Effects::NONE {
-            true => Err(DOUBTFUL_CHANGE.to_owned().into()),
+            true => Err(DOUBTFUL_CHANGE.to_owned()),
             false => Ok(()),
         }
     }
@@ -402,14 +379,7 @@ impl Tracker {
         self.version > self.position.version
     }
 
-    fn keep_refreshed(&mut self) {
-        if self.reads.keep_refreshed() {
-            self.position.outdated = None;
-        }
-    }
-
     fn move_on(&mut self, arrival: &Arrival, point: Point) {
-        self.keep_refreshed();
         // Of parallel steps, the first one stays the position. A replay reaches it before the others.
         if !arrival.is_parallel || self.position.point.is_none() {
             self.move_to(point);
@@ -441,11 +411,8 @@ impl Tracker {
             );
             let takes_events = arrival.is_some_and(|arrival| arrival.takes_events)
                 && !mutated(Mutant::NewWaitTakesEvents);
-            if self.reads.is_refreshing() {
-                return Err(format!("{OTHER_PATH}: {missed}; {READ_AGAIN}").into());
-            }
             if takes_events || !(self.has_new_version() || mutated(Mutant::RenamedStepRunsAgain)) {
-                return Err(format!("{missed}, {}", harm(arrival)).into());
+                return Err(format!("{missed}, {}", harm(arrival)));
             }
             self.position.is_in_doubt = self.has_changes_ahead();
         }
@@ -455,16 +422,13 @@ impl Tracker {
             && self.reads.has_unserved()
             && !mutated(Mutant::NewStepLosesReads);
         if let Some(new) = arrival.filter(|_| loses_reads) {
-            return Err(format!("the new step or wait {:?} {LOST_READS}", new.name).into());
+            return Err(format!("the new step or wait {:?} {LOST_READS}", new.name));
         }
         (self.is_behind, self.has_left) = (false, true);
         Ok(())
     }
 }
 
-const OTHER_PATH: &str =
-    "the entity has changed since the job read it, and the new value leads to another path";
-const READ_AGAIN: &str = "read it again just before you change it, or use update_once";
 const LOST_READS: &str = "comes before reads that the job has made under its old version, which would now get other values; use `job.version` to keep the old path for jobs of the old version";
 const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::format::position::{Point, Read, Record, Segment};
+use crate::format::position::{Point, Read, Segment};
 use crate::mutants::{Mutant, mutated};
 use crate::types::limits::{MAX_RECORDED_JOB_BYTES, MAX_RECORDED_READ_BYTES};
 
@@ -17,21 +17,12 @@ const READ_BYTES: usize = 20;
 /// About what a row takes beside its reads.
 const ROW_BYTES: usize = 128;
 
-/// What a job gets for a read.
-#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
-pub struct Observed {
-    /// The recorded reply in a replay, and otherwise the present one.
-    pub reply: Bytes,
-    /// The number of the read, if it is recorded.
-    pub number: Option<u32>,
-}
-
 /// A segment of an earlier attempt that this one has yet to pass.
 struct Replayed {
-    /// By their keys, with their numbers.
-    reads: BTreeMap<u64, VecDeque<(u32, Read)>>,
-    /// The number of the last read with each key that the attempt has got.
-    served: BTreeMap<u64, u32>,
+    /// By their keys.
+    reads: BTreeMap<u64, VecDeque<Read>>,
+    /// The keys of those that the attempt has got.
+    served: BTreeSet<u64>,
     rest: Option<u64>,
     ends_with_commit: bool,
 }
@@ -44,59 +35,42 @@ pub(crate) struct Reads {
     ends: BTreeMap<String, Vec<(usize, Point)>>,
     /// The last recorded reply for each key.
     latest: BTreeMap<u64, Bytes>,
-    refreshed: BTreeMap<u32, Bytes>,
-    /// The read that this attempt is to make anew, and once it has, its new record.
-    outdated: Option<u32>,
-    fresh: Option<Record>,
     /// What the job has read since its last segment, its size, and the keys that have not fitted.
     pending: Segment,
     pending_bytes: usize,
     left_out: BTreeSet<u64>,
-    /// The numbers of all reads and rows, and their size.
-    count: u32,
+    /// The number of all rows, and their size.
     rows: u32,
     bytes: usize,
     /// The rows that are not known to be committed, by their numbers.
     unstored: BTreeMap<u32, Bytes>,
 }
 
-fn bytes_of(record: &Record) -> usize {
-    ROW_BYTES
-        + match record {
-            Record::Reads(segment) => {
-                let reads = segment.reads.iter();
-                reads.map(|read| READ_BYTES + read.middle.len()).sum()
-            }
-            Record::Refreshed(_, reply) => reply.len(),
-        }
+fn bytes_of(segment: &Segment) -> usize {
+    let reads = segment.reads.iter();
+    let sizes = reads.map(|read| READ_BYTES + read.middle.len());
+    ROW_BYTES + sizes.sum::<usize>()
 }
 
 impl Reads {
-    pub(crate) fn new(records: Vec<Record>, outdated: Option<u32>) -> Self {
+    pub(crate) fn new(segments: Vec<Segment>) -> Self {
         let mut all = Self::default();
-        for record in records {
-            (all.rows, all.bytes) = (all.rows + 1, all.bytes + bytes_of(&record));
-            match record {
-                Record::Reads(segment) => all.load(segment),
-                Record::Refreshed(number, reply) => _ = all.refreshed.insert(number, reply),
-            }
+        for segment in segments {
+            (all.rows, all.bytes) = (all.rows + 1, all.bytes + bytes_of(&segment));
+            all.load(segment);
         }
-        // The attempt that has made this read may not have stored it.
-        all.outdated = outdated.filter(|number| *number < all.count);
         all
     }
 
     fn load(&mut self, Segment { reads, rest, end }: Segment) {
         let mut segment = Replayed {
             reads: BTreeMap::new(),
-            served: BTreeMap::new(),
+            served: BTreeSet::new(),
             rest,
             ends_with_commit: end.is_none(),
         };
         for read in reads {
-            let queue = segment.reads.entry(read.key).or_default();
-            queue.push_back((self.count, read));
-            self.count += 1;
+            segment.reads.entry(read.key).or_default().push_back(read);
         }
         self.replayed.push_back(segment);
         if let Some(point) = end {
@@ -132,53 +106,32 @@ impl Reads {
         self.unstored.remove(&row);
     }
 
-    /// The read that the attempt has yet to make anew.
-    pub(crate) fn outdated(&self) -> Option<u32> {
-        self.outdated
-    }
-
-    /// Whether the attempt has made an outdated read anew, and has yet to show that it takes the same path.
-    pub(crate) fn is_refreshing(&self) -> bool {
-        self.fresh.is_some()
-    }
-
-    /// It has shown that, so later attempts get the new reply. Returns whether there is one.
-    pub(crate) fn keep_refreshed(&mut self) -> bool {
-        self.fresh.take().map(|fresh| self.append(&fresh)).is_some()
-    }
-
-    /// The job reads something, to which the entity now has this `reply`.
-    pub(crate) fn observe(&mut self, key: u64, reply: Bytes) -> Observed {
+    /// The job reads something, to which the entity now has this `reply`. Returns what the job gets.
+    pub(crate) fn observe(&mut self, key: u64, reply: Bytes) -> Bytes {
         let Some(segment) = self.replayed.front_mut() else {
-            let number = self.record(key, &reply);
-            return Observed { reply, number };
+            self.record(key, &reply);
+            return reply;
         };
-        let number = match segment.reads.get_mut(&key).and_then(VecDeque::pop_front) {
-            Some((number, read)) => {
+        let is_recorded = match segment.reads.get_mut(&key).and_then(VecDeque::pop_front) {
+            Some(read) => {
                 advance(&mut self.latest, &read);
-                segment.served.insert(key, number);
-                Some(number)
+                segment.served.insert(key);
+                true
             }
             None if segment.rest.is_some() => {
                 self.add_to_rest(key, &reply);
-                None
+                false
             }
             // New code reads this more often than the old one.
-            None => segment.served.get(&key).copied(),
+            None => segment.served.contains(&key),
         };
-        let Some(own) = number.filter(|_| !mutated(Mutant::ReplayReadsPresent)) else {
-            return Observed { reply, number };
-        };
-        if self.outdated.take_if(|it| *it == own).is_some() {
-            self.fresh = Some(Record::Refreshed(own, reply.clone()));
-            self.refreshed.insert(own, reply);
+        match is_recorded && !mutated(Mutant::ReplayReadsPresent) {
+            true => self.latest[&key].clone(),
+            false => reply,
         }
-        let reply = self.refreshed.get(&own).unwrap_or(&self.latest[&key]);
-        let reply = reply.clone();
-        Observed { reply, number }
     }
 
-    fn record(&mut self, key: u64, reply: &Bytes) -> Option<u32> {
+    fn record(&mut self, key: u64, reply: &Bytes) {
         let room = MAX_RECORDED_READ_BYTES.checked_sub(self.pending_bytes + READ_BYTES);
         if let Some(room) = room.filter(|_| !self.left_out.contains(&key)) {
             self.pending_bytes += READ_BYTES;
@@ -188,14 +141,12 @@ impl Reads {
                 self.pending_bytes += read.middle.len();
                 self.pending.reads.push(read);
                 self.latest.insert(key, reply.clone());
-                self.count += 1;
-                return Some(self.count - 1);
+                return;
             }
             // A replay would give a later reply to this read.
             self.left_out.insert(key);
         }
         self.add_to_rest(key, reply);
-        None
     }
 
     fn add_to_rest(&mut self, key: u64, reply: &[u8]) {
@@ -239,7 +190,7 @@ impl Reads {
 
     fn skip(&mut self, count: usize) {
         for segment in self.replayed.drain(..count) {
-            for (_, read) in segment.reads.values().flatten() {
+            for read in segment.reads.values().flatten() {
                 advance(&mut self.latest, read);
             }
         }
@@ -264,13 +215,13 @@ impl Reads {
     fn append_pending(&mut self, end: Option<&Point>) {
         let (end, pending) = (end.cloned(), std::mem::take(&mut self.pending));
         (self.pending_bytes, self.left_out) = (0, BTreeSet::new());
-        self.append(&Record::Reads(Segment { end, ..pending }));
+        self.append(&Segment { end, ..pending });
     }
 
-    fn append(&mut self, record: &Record) {
-        let row = postcard::to_stdvec(record).expect("plain data always encodes");
+    fn append(&mut self, segment: &Segment) {
+        let row = postcard::to_stdvec(segment).expect("plain data always encodes");
         self.unstored.insert(self.rows, row.into());
-        (self.rows, self.bytes) = (self.rows + 1, self.bytes + bytes_of(record));
+        (self.rows, self.bytes) = (self.rows + 1, self.bytes + bytes_of(segment));
     }
 
     pub(crate) fn check_size(&self) -> Result<(), String> {
@@ -305,7 +256,7 @@ mod tests {
     fn next_attempt(reads: &Reads) -> Reads {
         let rows = reads.unstored().values();
         let records = rows.map(|row| postcard::from_bytes(row).unwrap());
-        Reads::new(records.collect(), None)
+        Reads::new(records.collect())
     }
 
     #[test]
@@ -317,13 +268,13 @@ mod tests {
         }
         let mut replay = next_attempt(&first);
         for _ in 0..2 {
-            assert_eq!(replay.observe(1, "now".into()).reply, "before a");
+            assert_eq!(replay.observe(1, "now".into()), "before a");
         }
-        assert_eq!(replay.observe(2, "now".into()).reply, "now");
+        assert_eq!(replay.observe(2, "now".into()), "now");
         replay.pass("b", |_| true).unwrap();
-        assert_eq!(replay.observe(1, "now".into()).reply, "before c");
+        assert_eq!(replay.observe(1, "now".into()), "before c");
         replay.pass("c", |_| true).unwrap();
-        assert_eq!(replay.observe(1, "now".into()).reply, "now");
+        assert_eq!(replay.observe(1, "now".into()), "now");
     }
 
     #[test]

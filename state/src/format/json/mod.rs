@@ -3,6 +3,8 @@
 //! `docs/building/entity-types.md` has the rules J1 to J6. A state that this program has written needs only serde_json and `shape`.
 
 mod lists;
+#[cfg(feature = "http")]
+pub(crate) mod merge;
 mod problem;
 mod reader;
 mod shape;

@@ -272,6 +272,7 @@ impl Admission {
             transaction,
             stored,
             derived: BTreeSet::new(),
+            is_merged: false,
             is_pending,
             is_written: false,
         }))

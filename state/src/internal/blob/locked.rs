@@ -24,6 +24,8 @@ pub struct Blob {
     pub(super) stored: Content,
     /// The declared indexes whose terms the program has set (rule X4).
     pub(super) derived: BTreeSet<String>,
+    /// Whether the value is not the one from which the program has taken its terms (rule W25).
+    pub(super) is_merged: bool,
     /// Whether `stored` was not durable when it was read.
     pub(super) is_pending: bool,
     /// Whether the program has set the value, even if that has changed nothing.
@@ -141,6 +143,7 @@ impl Blob {
     pub fn revert(&mut self) {
         self.transaction.draft_mut().revert(self.stored.clone());
         self.derived.clear();
+        self.is_merged = false;
         self.is_written = false;
     }
 

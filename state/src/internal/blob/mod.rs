@@ -23,9 +23,9 @@ use crate::api::collections::Readable;
 use crate::api::entities::Entities;
 pub use crate::engine::jobs::attempt::Due;
 pub use crate::engine::jobs::position::{Effects, Verdict};
-pub use crate::engine::jobs::reads::Observed;
 pub use crate::engine::jobs::record::Failed;
 pub use crate::engine::jobs::tries::Plan;
+pub use crate::format::json::merge::{Conflict, merge};
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };

@@ -98,8 +98,34 @@ impl Blob {
         self.content().check_limits()
     }
 
+    /// Rule W25: the transaction stores another value than the program has written. The terms that the program derives in it are not committed.
+    pub fn note_merge(&mut self) {
+        self.is_merged = true;
+    }
+
+    /// Whether a merged value would have terms that are set one by one. The program cannot be asked for those.
+    pub fn has_doubtful_terms(&self) -> bool {
+        let (old, new) = (&self.stored.head().indexes, &self.content().head().indexes);
+        let mut all = old.values().chain(new.values());
+        self.is_merged && all.any(|own| own.version == EXPLICIT)
+    }
+
+    /// The stored terms are still right if the merge has changed nothing.
+    fn restore_derived_terms(&mut self) {
+        for index in std::mem::take(&mut self.derived) {
+            let stored = self.stored.head().indexes.get(&index).cloned();
+            self.content_mut().edit_head(|head| match stored {
+                Some(terms) => head.indexes.insert(index, terms),
+                None => head.indexes.remove(&index),
+            });
+        }
+    }
+
     /// Rule X4: if the value has changed, only those derived terms stay that this transaction has set.
     pub(super) fn discard_outdated_terms(&mut self) {
+        if self.is_merged {
+            self.restore_derived_terms();
+        }
         let derived = &self.derived;
         let is_current =
             |name: &String, own: &Terms| own.version == EXPLICIT || derived.contains(name);

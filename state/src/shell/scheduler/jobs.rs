@@ -15,7 +15,7 @@ use super::running::RECOVERED_AFTER;
 use crate::engine::durable::Seen;
 use crate::engine::inbox::Duty;
 use crate::engine::jobs::attempt::AttemptState;
-use crate::engine::jobs::position::{Effects, Halt, Tracker};
+use crate::engine::jobs::position::{Effects, Tracker};
 use crate::engine::jobs::record::{Failed, JobRecord};
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
@@ -62,7 +62,6 @@ struct Run<'a> {
 /// What the owner commits to a job's entity by itself.
 enum Change {
     Wake,
-    SetOutdated(Option<u32>),
     /// The record says why.
     Fail(Progress),
     Suspend(Option<Failures>),
@@ -80,7 +79,6 @@ impl Change {
         steps.writer.changes.attempt = Some(attempt.id);
         match self {
             Self::Wake => steps.writer.renew_job(job, None),
-            Self::SetOutdated(read) => steps.set_outdated(attempt, read).await?,
             Self::Fail(progress) => {
                 let reason = progress.error.unwrap_or_default();
                 if !steps.fail_job(job, &reason).await? {
@@ -324,13 +322,8 @@ impl Run<'_> {
             // An error halts the attempt.
             _ = attempt.reach_end(Effects::NONE);
         }
-        let ended = match attempt.read(|state| state.halted().cloned()) {
-            Some(Halt { reason, outdated }) if ended.is_some() => {
-                if attempt.read(|state| state.tracker.reads.rows() > 0) {
-                    self.apply(&attempt, Change::SetOutdated(outdated)).await?;
-                }
-                Some(Err(reason))
-            }
+        let ended = match attempt.read(|state| state.halted().map(str::to_owned)) {
+            Some(reason) if ended.is_some() => Some(Err(reason)),
             _ => ended,
         };
         match ended {

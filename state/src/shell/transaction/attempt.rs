@@ -15,7 +15,6 @@ use crate::engine::jobs::attempt::AttemptState;
 #[cfg(feature = "http")]
 use crate::engine::jobs::attempt::Due;
 use crate::engine::jobs::position::{Effects, Found, Halt, Tracker};
-use crate::engine::jobs::reads::Observed;
 use crate::engine::jobs::record::Failed;
 use crate::format::record::State;
 use crate::format::steps::{order_item, step_row};
@@ -191,10 +190,7 @@ impl Attempt {
     }
 
     /// Rule W25: ends the attempt with a failure that uses up none, whatever the program does next. Returns the error for the program.
-    ///
-    /// The next attempt makes the recorded read with the number `outdated` anew.
-    pub fn halt_outdated(&self, reason: String, outdated: Option<u32>) -> Error {
-        let why = Halt { reason, outdated };
+    pub fn halt(&self, why: String) -> Error {
         let error = error_of(&why);
         self.update(|state| state.halt(why));
         error
@@ -206,7 +202,7 @@ impl Attempt {
     }
 
     /// What the job's own code is to get in place of the entity's `present` reply to a question (rule W23).
-    pub fn observe(&self, question: &impl Serialize, present: Bytes) -> Observed {
+    pub fn observe(&self, question: &impl Serialize, present: Bytes) -> Bytes {
         self.update(|state| state.tracker.observe(digest(question), present))
     }
 
@@ -216,18 +212,17 @@ impl Attempt {
         question: &impl Serialize,
         present: R,
     ) -> R {
-        let reply = self.observe(question, encode(&present)).reply;
+        let reply = self.observe(question, encode(&present));
         postcard::from_bytes(&reply).unwrap_or(present)
     }
 
     /// [`observe`](Self::observe) for the entity's state. The reply has no length, which would hide that two states begin alike.
-    pub(crate) fn observe_state(&self, present: Option<&State>) -> (Option<State>, Option<u32>) {
+    pub(crate) fn observe_state(&self, present: Option<&State>) -> Option<State> {
         let present = present.map(|it| [&it.version.to_be_bytes(), &it.data[..]].concat());
-        let Observed { mut reply, number } =
-            self.observe(&"state", present.unwrap_or_default().into());
+        let mut reply = self.observe(&"state", present.unwrap_or_default().into());
         let version = reply.try_get_u32().ok();
         let data = reply;
-        (version.map(|version| State { version, data }), number)
+        version.map(|version| State { version, data })
     }
 
     /// The job's own code has read the entity, and may continue from saved progress (rule W23).
@@ -367,8 +362,8 @@ impl Attempt {
     }
 }
 
-fn error_of(why: &Halt) -> Error {
-    Error::new(ErrorKind::Cancelled, &why.reason)
+fn error_of(why: &str) -> Error {
+    Error::new(ErrorKind::Cancelled, why)
 }
 
 /// A hash that may be stored.

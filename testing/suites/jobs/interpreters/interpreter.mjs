@@ -41,14 +41,15 @@ function record(flow, type, fields, entry = newToken()) {
   return entry;
 }
 
-/** A counter is in a row, or else it is the entity's value. */
-const load = async (flow, row) => (await (row ? flow.map('rows').get(row) : flow.get())) ?? 0;
-const store = (flow, row, count) => (row ? flow.map('rows').put(row, count) : flow.set(count));
+/** A counter is in a row, or else it is the entity's value. It is the sum of two fields. */
+const load = async (flow, row) => ({ adds: 0, rewrites: 0, ...(await (row ? flow.map('rows').get(row) : flow.get())) });
+const store = (flow, row, counter) => (row ? flow.map('rows').put(row, counter) : flow.set(counter));
+const sum = ({ adds, rewrites }) => adds + rewrites;
 
 async function increment(flow, row) {
-  const count = await load(flow, row);
-  store(flow, row, count + 1);
-  return count;
+  const counter = await load(flow, row);
+  store(flow, row, { ...counter, adds: counter.adds + 1 });
+  return sum(counter);
 }
 
 /** How often any process has called this with these names before. */
@@ -161,22 +162,25 @@ class Attempt {
     return row && `${this.#scope} ${row}`;
   }
 
+  async copy(operation) {
+    const counter = await load(this.job, this.row(operation));
+    this.note('read', { name: operation.name, row: operation.row, value: sum(counter) });
+    return counter;
+  }
+
   async read(operation) {
-    const value = await load(this.job, this.row(operation));
-    this.note('read', { name: operation.name, row: operation.row, value });
-    return value;
+    return sum(await this.copy(operation));
   }
 
   async rewrite(operation) {
-    const row = this.row(operation);
-    const count = await load(this.job, row);
+    const [row, counter] = [this.row(operation), await this.copy(operation)];
     await this.block(operation.body);
-    store(this.job, row, count + 1);
-    this.record('effect', { operation, count });
+    store(this.job, row, { ...counter, rewrites: counter.rewrites + 1 });
+    this.record('effect', { operation, count: null });
     if (!operation.again) return;
     await this.block(operation.again);
-    store(this.job, row, count + 2);
-    this.record('effect', { operation: { ...operation, name: `${operation.name}-again` }, count: count + 1 });
+    store(this.job, row, { ...counter, rewrites: counter.rewrites + 2 });
+    this.record('effect', { operation: { ...operation, name: `${operation.name}-again` }, count: null });
   }
 
   async catch({ body, handler, raises }) {

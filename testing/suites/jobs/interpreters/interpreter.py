@@ -84,22 +84,23 @@ def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: obj
     return entry
 
 
-async def load(flow: AsyncEntity, row: str | None) -> int:
-    """Reads a counter: that in a row, or else the entity's value."""
-    return await ready(flow.map("rows", int).get(row) if row else flow.get()) or 0
+async def load(flow: AsyncEntity, row: str | None) -> dict[str, int]:
+    """Reads a counter: that in a row, or else the entity's value. It is the sum of two fields."""
+    stored = await ready(flow.map("rows", dict[str, int]).get(row) if row else flow.get())
+    return {"adds": 0, "rewrites": 0, **(stored or {})}
 
 
-def store(flow: AsyncEntity, row: str | None, count: int) -> None:
+def store(flow: AsyncEntity, row: str | None, counter: dict[str, int]) -> None:
     if row:
-        flow.map("rows", int).put(row, count)
+        flow.map("rows", dict[str, int]).put(row, counter)
     else:
-        flow.set(count)
+        flow.set(counter)
 
 
 async def increment(flow: AsyncEntity, row: str | None = None) -> int:
-    count = await load(flow, row)
-    store(flow, row, count + 1)
-    return count
+    counter = await load(flow, row)
+    store(flow, row, counter | {"adds": counter["adds"] + 1})
+    return sum(counter.values())
 
 
 def count_run(*names: str) -> int:
@@ -224,21 +225,23 @@ class Attempt:
     def row(self, operation: Json) -> str | None:
         return f"{self.scope} {operation['row']}" if "row" in operation else None
 
+    async def copy(self, operation: Json) -> dict[str, int]:
+        counter = await load(self.job, self.row(operation))
+        self.note("read", name=operation["name"], row=operation.get("row"), value=sum(counter.values()))
+        return counter
+
     async def read(self, operation: Json) -> int:
-        count = await load(self.job, self.row(operation))
-        self.note("read", name=operation["name"], row=operation.get("row"), value=count)
-        return count
+        return sum((await self.copy(operation)).values())
 
     async def rewrite(self, operation: Json) -> None:
-        row = self.row(operation)
-        count = await load(self.job, row)
+        row, counter = self.row(operation), await self.copy(operation)
         await self.block(operation["body"])
-        store(self.job, row, count + 1)
-        self.record("effect", operation=operation, count=count)
+        store(self.job, row, counter | {"rewrites": counter["rewrites"] + 1})
+        self.record("effect", operation=operation, count=None)
         if "again" in operation:
             await self.block(operation["again"])
-            store(self.job, row, count + 2)
-            self.record("effect", operation=operation | {"name": f"{operation['name']}-again"}, count=count + 1)
+            store(self.job, row, counter | {"rewrites": counter["rewrites"] + 2})
+            self.record("effect", operation=operation | {"name": f"{operation['name']}-again"}, count=None)
 
     def is_catchable(self, error: BaseException) -> bool:
         return all(member in self.raised and not isinstance(member, GiveUp) for member in members(error))
@@ -445,7 +448,7 @@ async def hand_back(flow: AsyncEntity, signal: Any) -> None:
 
 
 def kind(name: str, is_strict: bool = False, handles_failures: bool = False, handles_unread: bool = False, mark_steps: bool = True) -> Kind:
-    flows = Kind(name, int, strict_jobs=is_strict)
+    flows = Kind(name, dict[str, int], strict_jobs=is_strict)
     flows.job("work", version=RELEASE, mark_steps=mark_steps)(run_job)
     flows.job("unversioned", mark_steps=mark_steps)(run_job)
     flows.job("threads", version=RELEASE, mark_steps=mark_steps)(run_blocking_job)

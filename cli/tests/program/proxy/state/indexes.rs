@@ -123,14 +123,14 @@ fn terms_that_a_program_sets_are_found_in_postgresql() {
 }
 
 /// Takes the proxy's request for the terms of a key.
-fn asked(proxy: &Puppet, key: &str) -> Handler {
+pub(super) fn asked(proxy: &Puppet, key: &str) -> Handler {
     let handler = proxy.next("POST /.funk");
     let headers = ["funk-caller", "funk-key"].map(|name| handler.request.header(name));
     assert_eq!(headers, [Some("index"), Some(key)]);
     handler
 }
 
-fn derive(mut handler: Handler) {
+pub(super) fn derive(mut handler: Handler) {
     let terms = format!("{}\n", handler.state("GET", "").text());
     let changes = json!([{"method": "PUT", "path": "/indexes/item?version=1", "text": terms}]);
     handler.peer.write(&format!(

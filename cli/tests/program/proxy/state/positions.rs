@@ -45,7 +45,7 @@ fn w23_changes_before_a_stored_step_or_wait_are_discarded() {
 }
 
 #[test]
-fn w25_a_job_runs_again_rather_than_overwrite_a_change() {
+fn w25_a_job_stops_rather_than_overwrite_a_change() {
     let scratch = Scratch::new("state-overwrites");
     let (proxy, mut job) = running_job(&scratch);
     for (round, (path, is_in_try)) in [("", false), ("/maps/m/a", false), ("", true)]
@@ -67,9 +67,10 @@ fn w25_a_job_runs_again_rather_than_overwrite_a_change() {
         job.respond(200, "");
         job = attempt(&proxy, "1", None);
     }
-    // Its own writes are no conflict.
-    job.state("GET", "").is(200, "new-2");
+    // After a new read, its own writes are no conflict.
+    job.state("GET", "").is(200, "0");
     job.state("POST", "/steps/pack").is(201, "");
+    job.state("GET", "").is(200, "new-2");
     change(
         &job,
         &[

@@ -1,7 +1,7 @@
 //! The rows with a job's position, and with the records of its reads (rule W23).
 
 use super::{Steps, json, text};
-use crate::format::position::{HANDLER_POSITION, POSITION, Position, Record, record_row};
+use crate::format::position::{HANDLER_POSITION, POSITION, Segment, record_row};
 use crate::format::record::State;
 use crate::format::steps::map_of;
 use crate::shell::transaction::access::Reader;
@@ -28,7 +28,7 @@ impl Reader<'_> {
         job: &str,
         prefix: &str,
         count: u32,
-    ) -> Result<Vec<Record>, Error> {
+    ) -> Result<Vec<Segment>, Error> {
         let corrupt = || Error::new(ErrorKind::Unreadable, "the reads of the job are corrupt");
         let (map, mut records) = (map_of(job), Vec::new());
         while records.len() < count as usize {
@@ -78,23 +78,6 @@ impl Steps<'_> {
             ..self.view()
         };
         Ok(committed.job_row(job, row).await?.is_some())
-    }
-
-    /// Rule W25: says which recorded read the next attempt makes anew, if any.
-    pub(crate) async fn set_outdated(
-        &mut self,
-        attempt: &Attempt,
-        read: Option<u32>,
-    ) -> Result<(), Error> {
-        let (job, row) = (&attempt.name, position_row(attempt.failure.is_some()));
-        let stored: Option<Position> = self.view().job_json(job, row).await?;
-        match stored.filter(|stored| stored.outdated != read) {
-            Some(mut position) => {
-                position.outdated = read;
-                self.put(job, row, json(&position))
-            }
-            None => Ok(()),
-        }
     }
 
     /// Looks for the row until it is found, so that later commits need not (rule W12). Call it before the transaction has written the row.
