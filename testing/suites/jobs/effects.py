@@ -41,6 +41,9 @@ class Effects:
         """The effects that their attempts have certainly committed, or found committed."""
         for event in self.events:
             operation, attempt = event["operation"], self.history.attempts[event["attempt"]]
+            # Until such an attempt reaches its position, its commits are discarded. It stops if it does not get there (W26).
+            if self.is_unversioned and self._unreached(attempt):
+                continue
             later = [other for other in attempt.events if other["at"] > event["at"]]
             is_done = any(other["type"] == "done" and other["name"] == operation["name"] for other in later)
             has_ended = any(other["type"] == "return" and other.get("entry") in self.history.entries for other in later)
@@ -77,12 +80,17 @@ class Effects:
                     other = (second.outcome or {}).get("value")
                     require(other in (None, value), "edits", f"{second.name} has taken {other}, in a round that has had {value}")
 
+    def _unreached(self, attempt: Attempt) -> set[tuple[str, int]]:
+        """The operations that the other release has called before this attempt, and this attempt has not."""
+        older = (other for other in self.history.predecessors(attempt) if other.release != attempt.release)
+        return {(call.name, call.use) for other in older for call in other.calls} - {(call.name, call.use) for call in attempt.calls}
+
     def _may_stop_at_an_edit(self, attempt: Attempt) -> bool:
         """W26: whether the attempt has come to something new or to its end, before an operation that the other release has called."""
         older = [other for other in self.history.predecessors(attempt) if other.release != attempt.release]
         others = [call for other in older for call in other.calls]
-        known, reached = ({(call.name, call.use) for call in calls} for calls in (others, attempt.calls))
-        if known <= reached:
+        known = {(call.name, call.use) for call in others}
+        if not self._unreached(attempt):
             return False
         new = [call for call in attempt.calls if not call.outcome and not call.tries and (call.name, call.use) not in known]
         has_ended = any(event["type"] in ("return", "raise") for event in attempt.events)
