@@ -37,7 +37,7 @@ use crate::shell::execution::{Execution, Reply, Request};
 use crate::shell::records::locking::Outcome;
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::Steps;
-use crate::shell::transaction::steps::results::{Caller, InTurn, Origin};
+use crate::shell::transaction::steps::origin::{Caller, InTurn, Origin};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use branches::Branches;

@@ -18,7 +18,7 @@ use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::position::Effects;
 use crate::format::record::State;
 use crate::format::steps::Source;
-use crate::shell::transaction::steps::results::{Caller, Origin};
+use crate::shell::transaction::steps::origin::{Caller, Origin};
 use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 

@@ -1,7 +1,7 @@
 //! Finds out what is stored of a step or a wait that the job's own code reaches (rules W23 and W26).
 
 use super::Steps;
-use super::results::Caller;
+use super::origin::Caller;
 use super::waits::{Awaited, pending_wait};
 use crate::engine::jobs::position::{Arrival, Effects, Found, Verdict};
 use crate::engine::jobs::waits::PendingWait;

@@ -1,7 +1,7 @@
 //! Stores the errors and tries of steps, and whatever else an attempt has only noted (rules W6, W7 and W16).
 
 use super::error_rows::ROWS_PER_COMMIT;
-use super::results::InTurn;
+use super::origin::InTurn;
 use super::{Steps, json, parse};
 use crate::engine::jobs::errors::Unhandled;
 use crate::engine::jobs::tries::Plan;

@@ -27,6 +27,7 @@ mod lifecycle;
 mod mailboxes;
 mod order;
 mod orders;
+pub(crate) mod origin;
 mod outcomes;
 pub(crate) mod permits;
 pub(crate) mod position;

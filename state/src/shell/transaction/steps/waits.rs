@@ -1,6 +1,6 @@
 //! Waits, sleeps and races, and how an attempt ends for them (rules W2 and W8).
 
-use super::results::{InTurn, Origin};
+use super::origin::{InTurn, Origin};
 use super::{Steps, json, text};
 use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
