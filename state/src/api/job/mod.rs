@@ -330,7 +330,7 @@ impl Run {
 
     /// Rule W23: discards the changes of the running update if an earlier attempt has committed them.
     ///
-    /// `is_old` is the number of the read that has given it an earlier state than the present one.
+    /// `is_old` says whether it has got an earlier state than the present one.
     async fn discard_if_replayed(
         &self,
         location: &Location<'_>,

@@ -145,13 +145,22 @@ fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() 
             for number in 1..4 {
                 credit(&job, number).await?;
             }
+            Ok(())
+        });
+        world.restart_with(version_2).await;
+        // The second update would change the entity as the first has read it.
+        let is_refused = |error: &String| error.contains("in new code, use update_once");
+        world
+            .await_job(|job| job.last_error.as_ref().is_some_and(is_refused))
+            .await;
+        program(async |job| {
+            credit(&job, 1).await?;
             match is_first("fails") {
                 true => Err("down".into()),
                 false => Ok(()),
             }
         });
-        world.restart_with(version_2).await;
-        world.assert_credits(&[1, 2, 3]).await;
+        world.assert_credits(&[1]).await;
     });
 }
 
