@@ -148,7 +148,7 @@ fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() 
             Ok(())
         });
         world.restart_with(version_2).await;
-        // The second update would change the entity as the first has read it.
+        // The third update is new, but has got the entity as it was before the removed step.
         let is_refused = |error: &String| error.contains("in new code, use update_once");
         world
             .await_job(|job| job.last_error.as_ref().is_some_and(is_refused))
@@ -160,7 +160,7 @@ fn w26_a_job_that_ends_before_its_position_stops_unless_its_version_has_risen() 
                 false => Ok(()),
             }
         });
-        world.assert_credits(&[1]).await;
+        world.assert_credits(&[1, 2]).await;
     });
 }
 
