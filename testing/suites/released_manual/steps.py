@@ -29,6 +29,13 @@ STEPS = [
     Step(row="Write `.is_accepted()`", file="state/examples/orders.rs", old='"payment", &method).await?', new='"payment", &method).await?.is_accepted()'),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old="&name, &name).await?", new="&name, &name).await?.is_accepted()"),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old='"item", &name).await?', new='"item", &name).await?.is_accepted()'),
+    # The program imitates a deployment that removes a wait, and cannot raise its version meanwhile. So it keeps the wait.
+    Step(
+        row="When you rename, insert or remove a step or a wait",
+        file="cluster/examples/workflows.rs",
+        old='            call(job, "receipt").await\n        }\n        "decision"',
+        new='job.wait_for::<String>("approve", Duration::ZERO).await?; call(job, "receipt").await } "decision"',
+    ),
     Step(row="Write `.is_accepted()`", file="cluster/tests/cluster/manual.rs", old="&payment.id).await? {", new="&payment.id).await?.is_accepted() {"),
     Step(row="Pass `recheck`", file="examples/python/room/room.py", old=".tail(after, ", new=".tail(after, recheck=lambda: True, "),
     Step(row="Pass `recheck`", file="examples/typescript/room.ts", old="signal: closed.signal })", new="signal: closed.signal, recheck: () => true })"),
