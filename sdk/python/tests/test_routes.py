@@ -131,5 +131,5 @@ def test_routes_are_declared_through_routers_mounts_and_dependencies(app: FastAP
 
 @pytest.mark.parametrize("module", ["on_flask", pytest.param("on_django", marks=pytest.mark.long)])
 def test_a_view_needs_no_route_in_the_proxy(module: str) -> None:
-    with start(f"--shards 1 --hang-timeout 60 -- gunicorn {module}:app --bind 127.0.0.1:{{port}} --no-control-socket", cwd=Path(__file__).parent / "apps") as funk:
+    with start(f"--shards 1 --trusted-proxies 127.0.0.1 --hang-timeout 60 -- gunicorn {module}:app --bind 127.0.0.1:{{port}} --no-control-socket", cwd=Path(__file__).parent / "apps") as funk:
         assert [funk.post(f"/wallets/{id}", headers=CLIENT).json() for id in (7, 8, 7)] == [[1], [1], [2]]
