@@ -84,9 +84,9 @@ orders.job('fulfil', async (order) => {
     state = isPaid ? 'shipped' : 'expired';
   }
 
-  // These changes are committed with the end of the job.
+  // These changes are committed with the end of the job. The payment has changed the order, so the job reads it again.
   if (state !== 'shipped') for (const item of reserved) order.send(stock, item, Release());
-  order.set({ ...value, state, parcel });
+  order.set({ ...(await existing(order)), state, parcel });
   order.send(users, value.user, Ended({ order: order.key, state }));
 });
 

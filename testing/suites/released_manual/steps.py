@@ -37,6 +37,7 @@ STEPS = [
         new='job.wait_for::<String>("approve", Duration::ZERO).await?; call(job, "receipt").await } "decision"',
     ),
     Step(row="Write `.is_accepted()`", file="cluster/tests/cluster/manual.rs", old="&payment.id).await? {", new="&payment.id).await?.is_accepted() {"),
+    Step(row="read the entity again just before", file="examples/typescript/shop.ts", old="{ ...value, state, parcel }", new="{ ...(await existing(order)), state, parcel }"),
     Step(row="Pass `recheck`", file="examples/python/room/room.py", old=".tail(after, ", new=".tail(after, recheck=lambda: True, "),
     Step(row="Pass `recheck`", file="examples/typescript/room.ts", old="signal: closed.signal })", new="signal: closed.signal, recheck: () => true })"),
 ]
