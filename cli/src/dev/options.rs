@@ -159,8 +159,11 @@ impl Shared {
         // Its secret is in the data directory, which may not exist yet. So the proxies check this flag.
         let wrap_id = own.remove_entry("wrap-id");
         let needs_secret = wrap_id.is_some();
+        // The check requires a place for the state, and each node gets its data directory later.
+        let in_memory = std::mem::replace(&mut settings.node.config.in_memory, true);
         settings.node.verify()?;
         settings.verify()?;
+        settings.node.config.in_memory = in_memory;
         settings.own.extend(wrap_id);
 
         let [http, state, ..] =

@@ -153,7 +153,7 @@ fn the_file_of_a_deployment_can_be_used() {
     project.write(
         "funk.toml",
         "name = 'shop-0'\njoin = ['127.0.0.1:1']\ntls = 'missing'\ndata-dir = 'production'\nupstream = 'unix:shop.sock'\n\
-         upstream-ca = 'missing'\n\
+         upstream-ca = 'missing'\nstate = 'log'\n\
          cluster = 'shop'\nshards = 5\nshutdown-timeout = 7.5\ntag = ['zone=a']\nroute = ['/durable key=path:1', '/node key=none']",
     );
     let dev = project.start(&["--nodes", "1", "--http", "0", "--data-dir", "."], SERVER);
