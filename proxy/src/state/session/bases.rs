@@ -15,17 +15,21 @@ const MAX_BYTES: usize = 16 << 20;
 
 /// The id of the step whose try an operation belongs to. `None` is the job's own code.
 pub(super) type Branch = Option<String>;
-/// The hash of a row's map and item. `None` is the entity's value.
-pub(super) type Target = Option<u64>;
+/// The hashes of a row's map and item. `None` is the entity's value.
+pub(super) type Target = Option<(u64, u64)>;
 /// The bases that follow from the writes of an open transaction. They end with a rollback.
 pub(super) type Unsettled = BTreeMap<Target, Base>;
+
+fn row_target((map, item): (&str, &[u8])) -> (u64, u64) {
+    (hash(map), hash(item))
+}
 
 /// The value or the single row that an operation reads.
 pub(super) fn read_by(operation: &Operation) -> Option<Target> {
     match operation {
         Operation::Get | Operation::Snapshot(None) => Some(None),
         Operation::Read(Read::Row(map, item)) | Operation::Snapshot(Some(Read::Row(map, item))) => {
-            Some(Some(hash((map.as_str(), item.as_slice()))))
+            Some(Some(row_target((map, item))))
         }
         _ => None,
     }
@@ -52,7 +56,7 @@ impl<'a> Write<'a> {
     }
 
     pub(super) fn target(&self) -> Target {
-        self.row.map(hash)
+        self.row.map(row_target)
     }
 
     /// The base of the next write. `job` is set for its own code.
@@ -177,10 +181,11 @@ impl Bases {
         self.own.insert(target, base);
     }
 
-    /// The job has deleted rows without naming them.
-    pub(super) fn forget_rows(&mut self, unsettled: &mut Unsettled) {
-        unsettled.retain(|target, _| target.is_none());
-        self.own.retain(|target, _| target.is_none());
+    /// The job has deleted all rows of the map with this hash, or else of all maps.
+    pub(super) fn forget_rows(&mut self, unsettled: &mut Unsettled, map: Option<u64>) {
+        let stays = |row: &Target| row.is_none_or(|(own, _)| map.is_some_and(|map| map != own));
+        unsettled.retain(|target, _| stays(target));
+        self.own.retain(|target, _| stays(target));
         self.bytes = self.own.values().map(Base::bytes).sum();
     }
 

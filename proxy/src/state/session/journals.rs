@@ -189,10 +189,11 @@ impl Session {
         });
         let target = write.as_ref().map(Write::target);
         let written = write.map(|write| write.to_base(is_own_code.then_some(&*job)));
-        let clears_rows = matches!(
-            operation,
-            Operation::Delete | Operation::Change(Change::ClearMap(_))
-        );
+        let cleared = match &operation {
+            Operation::Delete => Some(None),
+            Operation::Change(Change::ClearMap(map)) => Some(Some(hash(map.as_str()))),
+            _ => None,
+        };
         let ends_try = matches!(
             operation,
             Operation::Step(Step::Finish { .. } | Step::Fail(..))
@@ -226,8 +227,8 @@ impl Session {
             self.bases
                 .add_read(current, unsettled, target, value.clone());
         }
-        if clears_rows {
-            self.bases.forget_rows(unsettled);
+        if let Some(map) = cleared {
+            self.bases.forget_rows(unsettled, map);
         }
         unsettled.extend(target.zip(written));
         if let Some(id) = current.as_ref().filter(|_| ends_try) {

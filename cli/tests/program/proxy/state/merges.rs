@@ -186,6 +186,40 @@ fn w25_a_row_is_merged_anew_when_its_try_has_lost_the_lock() {
 }
 
 #[test]
+fn w25_clearing_a_map_leaves_the_rows_of_others_watched() {
+    let world = World::new("state-merges-clear");
+    let store = |row: &str| request(&world.proxy, "k", &[&format!("PUT /maps/m/a {row}")], 200);
+    store(r#"{"a":0,"b":0}"#);
+    world.start("0");
+    let program = |job: &Job| {
+        job.send("GET", "/maps/m/a", "")?;
+        job.step_with("slow", || {
+            store(r#"{"a":0,"b":1}"#);
+            Ok(())
+        })?;
+        job.send("DELETE", "/maps/other", "")?;
+        job.send("PUT", "/maps/m/a", r#"{"a":1,"b":0}"#)?;
+        assert_eq!(job.send("GET", "/maps/m/a", "")?.1, r#"{"a":1,"b":1}"#);
+        Ok(())
+    };
+    world.run(program).unwrap();
+}
+
+#[test]
+fn w25_a_job_cannot_go_on_after_a_conflict() {
+    let world = World::new("state-merges-caught");
+    world.start(r#"{"a":0}"#);
+    let outcome = world.run(|job| {
+        job.get()?;
+        job.step_beside("slow", r#"{"a":1}"#)?;
+        assert!(job.set(r#"{"a":2}"#).is_err());
+        job.step("next")
+    });
+    assert!(outcome.is_err());
+    world.has(r#"{"a":1}"#, &["slow"]);
+}
+
+#[test]
 fn w25_a_merged_value_does_not_get_the_terms_of_the_copy() {
     let world = World::new("state-merges-terms");
     let program = |job: &Job, path: &str, terms: &str| {
