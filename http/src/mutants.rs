@@ -9,6 +9,8 @@ funk::declare_mutants! {
     StreamOutlivesOwner = "stream-outlives-owner",
     /// A forwarded stream ends after a takeover although its owner's data still arrives (rule C7a).
     TakeoverDropsData = "takeover-drops-data",
+    /// The application's response to an upload that broke between two nodes reaches the client (rule C7b).
+    LostUploadBlamesClient = "lost-upload-blames-client",
     /// Requests that a later one has overtaken stay in the backlog (rule Q1).
     OvertakenRequestsCount = "overtaken-requests-count",
     /// The window does not grow with time (rule Q2).

@@ -4,6 +4,7 @@ pub(crate) mod application;
 pub(crate) mod running;
 pub(crate) mod shard;
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ use http::Response;
 
 use crate::internal::proxy::{Failure, Interim, TryNextOwner};
 use crate::message::body::{Body, Buffered, at_once, boxed, either};
+use crate::message::outcome::is_grpc;
 use crate::message::trace::continue_trace;
+use crate::mutants::{Mutant, mutated};
 use crate::origin::exchange::Exchanges;
 use crate::streams::{Gate, Guarded, Streams, credit, is_event_source};
 use crate::wire::head::{
@@ -152,6 +155,7 @@ impl Owner {
         time_left: Duration,
     ) -> Result<Bytes, ServiceError> {
         let (mut head, whole) = request.into_parts();
+        let is_grpc = is_grpc(&head.headers);
         let (body, bodies) = match content {
             RequestContent::Buffered | RequestContent::Resume => (whole.into(), None),
             RequestContent::Streamed => {
@@ -178,6 +182,18 @@ impl Owner {
         let response = handle(&*self.application, &self.streams, request, shard.clone()).await;
         if let Some(interims) = interims {
             interims.flush().await;
+        }
+        // The application takes a broken body for the client's mistake, and no client retries after a 400.
+        let is_upload_lost = |bodies: &Bodies| bodies.is_upload_lost.load(Relaxed);
+        if bodies.as_ref().is_some_and(is_upload_lost) && !mutated(Mutant::LostUploadBlamesClient) {
+            let reason = format!(
+                "the connection from {} to the key's owner broke during the upload; retry",
+                origin.node
+            );
+            let failure = Failure::Lost(reason).response(is_grpc);
+            let (head, body) = failure.into_parts();
+            let body = at_once(body).unwrap_or_default();
+            return Ok(write_response(&head, &body, ResponseContent::Buffered));
         }
         Ok(respond(origin, bodies, response, shard, accepts, time_left).await)
     }

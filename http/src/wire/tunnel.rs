@@ -5,12 +5,15 @@
 //! bodies have back-pressure and trailers without framing of our own. The origin posts the request's body, and gets that of
 //! the response once it has the response's head. Nothing of a body is made for an origin that has given up.
 
+use std::error::Error as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use funk::runtime::Environment;
 use funk::transport::{BoxFuture, Stream};
 use funk::{Cluster, NodeId};
 use http::{Method, Request, Response};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper::{client, server};
@@ -58,6 +61,12 @@ fn run<E: std::fmt::Display>(
     });
 }
 
+/// The origin resets an upload whose client has failed. Any other error is the tunnel's.
+fn is_reset_by_origin(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|it| it.downcast_ref::<h2::Error>());
+    cause.is_some_and(|cause| cause.is_reset() && cause.is_remote())
+}
+
 /// Where a request came from.
 #[derive(Clone)]
 pub(crate) struct Origin {
@@ -81,6 +90,8 @@ pub(crate) struct Bodies {
     pub(crate) tunnel: u64,
     /// The body of the request.
     pub(crate) upload: oneshot::Receiver<Body>,
+    /// Set once that body has failed through the tunnel's fault, and not the client's.
+    pub(crate) is_upload_lost: Arc<AtomicBool>,
     /// The origin has the head of the response, and asks for its body.
     pub(crate) wanted: oneshot::Receiver<()>,
     pub(crate) download: oneshot::Sender<Body>,
@@ -116,12 +127,17 @@ impl Origin {
             Once::new(Some(give_upload)),
             Once::new(Some((ask, take_download, progress))),
         ));
+        let is_upload_lost = Arc::new(AtomicBool::new(false));
+        let is_lost = is_upload_lost.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let ends = ends.clone();
+            let (ends, is_lost) = (ends.clone(), is_lost.clone());
             async move {
                 if request.method() == Method::POST {
                     if let Some(give) = take(&ends.0) {
-                        let _ = give.send(boxed(request.into_body()));
+                        let _ = give.send(boxed(request.into_body().map_err(move |error| {
+                            is_lost.fetch_or(!is_reset_by_origin(&error), Relaxed);
+                            error
+                        })));
                     }
                     return Ok(Response::new(empty()));
                 }
@@ -151,6 +167,7 @@ impl Origin {
         Ok(Bodies {
             tunnel,
             upload,
+            is_upload_lost,
             wanted,
             download,
         })

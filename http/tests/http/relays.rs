@@ -1,13 +1,17 @@
 //! Requests between two followers whose link is cut.
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::routing::{any, post};
 use bytes::Bytes;
 use funk::Role;
-use funk_http::{OWNER, WHOLE_BYTES};
-use futures_util::{SinkExt, StreamExt};
+use funk_http::{BoxError, OWNER, WHOLE_BYTES};
+use futures_util::{SinkExt, StreamExt, stream};
 use http::Request;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -57,6 +61,37 @@ fn small_and_streamed_bodies_are_relayed() {
             }
         });
     }
+}
+
+/// Uploads two large pieces, with a pause between them. Returns the status.
+async fn upload_with_pause(origin: &Node, key: &str, second: Result<usize, &'static str>) -> u16 {
+    let piece = |size| Frame::data(Bytes::from(vec![b'x'; size]));
+    let first = stream::iter([Ok(piece(2 * WHOLE_BYTES))]);
+    let second = stream::once(async move {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        second.map(piece).map_err(BoxError::from)
+    });
+    let upload = StreamBody::new(first.chain(second)).boxed_unsync();
+    let request = Request::post(format!("/echo/{key}")).body(upload).unwrap();
+    origin.ask(request).await.status().as_u16()
+}
+
+#[test]
+fn c7b_an_upload_that_breaks_between_nodes_is_not_the_clients_mistake() {
+    simulate(async {
+        let world = World::start(app).await;
+        let (origin, owner) = (&world.nodes[0], &world.nodes[1]);
+        let key = world.key_of(1);
+        let by_client = upload_with_pause(origin, &key, Err("the client's chunk is malformed"));
+        assert_eq!(by_client.await, 400);
+        let cut = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let addr = |node: &Node| node.cluster.local_addr();
+            world.network.break_streams(addr(origin), addr(owner));
+        };
+        let (status, ()) = tokio::join!(upload_with_pause(origin, &key, Ok(10)), cut);
+        assert_eq!(status, 502);
+    });
 }
 
 #[test]
