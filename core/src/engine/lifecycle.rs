@@ -15,6 +15,13 @@ pub(super) enum LogState {
     Entries,
 }
 
+/// Whether leadership may pass to a voter that lags.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lagging {
+    Excluded,
+    Allowed,
+}
+
 pub(super) fn membership_config(config: &EngineConfig) -> MembershipConfig {
     MembershipConfig {
         cluster: config.cluster.clone(),
@@ -392,8 +399,12 @@ impl Engine {
         }
     }
 
-    /// The most up-to-date voter that is live, and neither leaving nor lagging. If `to` is given, only that node qualifies.
+    /// The most up-to-date voter that is live, and not leaving, slow or lagging. If `to` is given, only that node qualifies.
     pub(super) fn successor(&self, to: Option<&NodeId>) -> Option<&RaftId> {
+        self.choose_successor(to, Lagging::Excluded)
+    }
+
+    fn choose_successor(&self, to: Option<&NodeId>, lagging: Lagging) -> Option<&RaftId> {
         let leader = self.leader_state.as_ref()?;
         let members = self.membership.members();
         // Rule M20: a leader whose disk hung before its term was opened has never sent a ping.
@@ -403,14 +414,17 @@ impl Engine {
                 .is_some_and(Member::has_lost_vote);
         let timing = &self.config.settings.timing;
         let lags = |id: &RaftId| {
-            leader.lags.lags(self.now, &self.raft, id, timing)
+            lagging == Lagging::Excluded
+                && leader.lags.lags(self.now, &self.raft, id, timing)
                 && !mutated(Mutant::LaggingVoterLeads)
         };
         let stays = |id: &&RaftId| {
             let member = members.get(&id.node);
             id.node != self.config.instance.node
                 && to.is_none_or(|to| id.node == *to)
-                && member.is_none_or(|member| !member.is_leaving_or_left() && member.can_vote())
+                && member.is_none_or(|member| {
+                    !member.is_leaving_or_left() && member.can_vote() && !member.is_slow()
+                })
                 && ((leader.answers(&id.node, self.now, timing) && !lags(id))
                     || (cannot_ping && member.is_some_and(Member::is_present)))
         };
@@ -494,27 +508,36 @@ impl Engine {
                 .as_ref()
                 .is_some_and(LeaderState::is_ready)
         {
-            self.try_transfer_leadership();
+            self.try_transfer_leadership(Lagging::Excluded);
         }
     }
 
-    /// Rule M20: a leader whose disk hangs can save no snapshot, and cannot be replaced as a voter while it leads.
-    pub(super) fn transfer_leadership_if_hung(&mut self) {
+    /// Rules M20 and M27: a leader that hangs or is slow delays all commits, and cannot be replaced as a voter while it leads.
+    pub(super) fn transfer_leadership_if_unfit(&mut self) {
         let own = || self.membership.members().get(&self.config.instance.node);
         let is_unready = self.is_unready_at_once || self.unready_since.is_some();
         if is_unready
-            && own().is_some_and(Member::has_lost_vote)
+            && own().is_some_and(|own| own.has_lost_vote() || own.is_slow())
             && !mutated(Mutant::HungLeaderStays)
         {
-            self.try_transfer_leadership();
+            self.try_transfer_leadership(Lagging::Excluded);
         }
     }
 
+    /// Rule M27: the leader's own link may be why the other voters lag. Returns whether a transfer has begun.
+    pub(crate) fn yield_leadership(&mut self) -> bool {
+        let queued = self.outputs.len();
+        self.try_transfer_leadership(Lagging::Allowed);
+        self.outputs.len() > queued
+    }
+
     /// Transfers leadership, unless an earlier transfer may still be in flight.
-    fn try_transfer_leadership(&mut self) {
+    fn try_transfer_leadership(&mut self, lagging: Lagging) {
         let leader = self.leader_state.as_ref();
         if leader.is_some_and(|leader| leader.may_transfer_leadership(self.now)) {
-            self.transfer_leadership(None);
+            let successor = self.choose_successor(None, lagging).cloned();
+            self.outputs
+                .extend(successor.map(Output::TransferLeadership));
             let again = self.now + self.config.settings.timing.election_max * 2;
             self.leader_state
                 .iter_mut()

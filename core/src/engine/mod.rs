@@ -456,7 +456,7 @@ impl Engine {
         self.check_catch_up_timeout();
         self.update_timeout_scale();
         self.drive_leader();
-        self.transfer_leadership_if_hung();
+        self.transfer_leadership_if_unfit();
         self.serve_own_shards();
         self.release_if_leaving();
         self.publish_lease();
@@ -586,7 +586,7 @@ impl Engine {
         };
     }
 
-    /// Rule M21: a node that is not ready announces that with the next input.
+    /// Rules M21 and M26: a node that is not ready announces that with the next input.
     pub(crate) fn skip_unready_delay(&mut self) {
         self.is_unready_at_once |= self.unready_since.is_some();
     }

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use crate::types::cordons::Cordon;
 use crate::types::ids::NodeId;
 use crate::types::orders::{Order, Progress};
+use crate::types::shard_map::ShardMap;
 use crate::types::tags::TagError;
 use crate::types::time::Time;
 
@@ -57,6 +58,10 @@ pub(crate) enum Command {
     },
     /// Sets the shards' weights. Acknowledged once the engine has received them.
     SetWeights(Option<Arc<[u32]>>, oneshot::Sender<()>),
+    /// A committed map that this node's log has not reached yet (rule M28).
+    RouteBy(Arc<ShardMap>),
+    /// Transfers leadership, even to a voter that lags (rule M27).
+    YieldLeadership,
     /// Asks for gossip's longest round trip to a voter.
     SlowestRoundTrip(oneshot::Sender<Duration>),
     /// Sets or lifts a node's cordon. Acknowledged once the engine has received it.

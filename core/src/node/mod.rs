@@ -11,6 +11,7 @@ pub mod extension;
 mod failed_hooks;
 pub(crate) mod follow;
 pub(crate) mod moves;
+pub(crate) mod progress;
 pub(crate) mod routing;
 pub(crate) mod rpc;
 pub(crate) mod saving;
@@ -29,7 +30,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use crate::api::service::ErasedService;
 use crate::engine::membership::{Member, Rival};
 use crate::engine::{Quorum, Routes};
-use crate::raft::RaftHandle;
+use crate::raft::{RaftHandle, Stopped};
 use crate::runtime::{Environment, Supervisor, Task};
 use crate::telemetry::event_log::EventLog;
 use crate::telemetry::map_history::{History, Phase};
@@ -45,6 +46,7 @@ use crate::types::stall::Standstill;
 use crate::types::sync::lock;
 use crate::types::tags::Tags;
 use crate::types::time::Time;
+use crate::types::unfinished::Work;
 use crate::types::versions::VersionRange;
 use crate::wire::{Rpc, StreamPool};
 pub(crate) use calls::{OpenCalls, WaitingCalls};
@@ -120,6 +122,7 @@ pub(crate) struct Node {
     /// What `funk-state` has last reported.
     pub(crate) entities: ArcSwapOption<EntityCounts>,
     pub(crate) conditions: Conditions,
+    pub(crate) progress: progress::Progress,
     /// Whether the node has a data directory.
     pub(crate) is_durable: bool,
     /// The shards that this node owns but failed to acquire.
@@ -150,6 +153,16 @@ impl Node {
     ) -> Task<()> {
         let watched = self.supervisor.clone().watch(what, task);
         self.environment.spawn(watched)
+    }
+
+    /// Returns once the application has applied the entry at `index` on this node, for a commit or a load that needs it.
+    pub(crate) async fn wait_applied(
+        &self,
+        raft: &RaftHandle,
+        index: LogIndex,
+    ) -> Result<(), Stopped> {
+        let work = self.progress.tracker.begin(Work::Apply);
+        raft.wait_applied(index).await.map(|()| work.succeed())
     }
 
     /// The service or extension of this name.

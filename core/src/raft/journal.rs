@@ -362,6 +362,10 @@ impl Journal {
         self.sync_latencies().typical()
     }
 
+    pub(super) fn last_sync_latency(&self) -> Duration {
+        self.sync_latencies().last()
+    }
+
     /// Runs a job on the log's thread.
     fn write<F, T>(
         &self,

@@ -51,6 +51,7 @@ use crate::types::settings::Settings;
 use crate::types::sync::lock;
 use crate::types::time::Time;
 use crate::types::timing::Timing;
+use crate::types::unfinished::Tracker;
 
 mod accepted_cluster;
 mod acknowledge;
@@ -116,6 +117,8 @@ use types::{Fatal, MemberAddr, TypeConfig};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
+/// For how many election timeouts a leader that yields does not campaign. That is enough for a few split votes.
+const ABSTAINED_TIMEOUTS: u32 = 16;
 /// Maximum number of the engine's proposals in flight. Further ones are dropped, and the engine retries.
 const MAX_PROPOSALS: usize = 64;
 /// Capacity of the queue of timeouts, replies and completed writes for openraft's core.
@@ -449,6 +452,20 @@ impl RaftHandle {
             .spawn(async move { local.transfer_leadership(to).await });
     }
 
+    /// Starts no election for a while (rule M27). A leader whose transfer fails would otherwise win the next one, because its log
+    /// is the longest.
+    pub(crate) fn abstain(&self) {
+        self.0.raft.runtime_config().elect(false);
+        let (local, mut is_stopping) = (self.0.clone(), self.0.is_stopping.subscribe());
+        self.0.environment.spawn(async move {
+            let stopped = async { _ = is_stopping.wait_for(|is_stopping| *is_stopping).await };
+            let duration = local.election_max() * ABSTAINED_TIMEOUTS;
+            if local.environment.timeout(duration, stopped).await.is_none() {
+                local.campaign_once_complete().await;
+            }
+        });
+    }
+
     /// Handles a request from another member: one frame in, one out.
     pub(crate) fn handle_rpc<'a>(&'a self, from: &'a Peer, request: Bytes) -> BoxFuture<'a, Bytes> {
         Box::pin(async move { self.0.serve(from, &request).await.encode() })
@@ -457,6 +474,35 @@ impl RaftHandle {
     /// How long the current write of the log has been in flight (rule M20). To be called regularly.
     pub(crate) fn probe_disk(&self) -> Duration {
         self.0.stores.probe_disk(self.0.environment.now())
+    }
+
+    /// How long the current write of the log has been in flight, or the last one took if that is longer.
+    pub(crate) fn disk_delay(&self) -> Duration {
+        self.probe_disk().max(self.0.stores.last_sync_latency())
+    }
+
+    /// Has the volume of the entities report its reads to this tracker.
+    pub(crate) fn report_reads_to(&self, tracker: &Tracker) {
+        if let Some(volume) = self.0.stores.volume() {
+            volume.report_to(tracker);
+        }
+    }
+
+    /// Whether committed entries wait for the application.
+    pub(crate) fn has_unapplied_entries(&self) -> bool {
+        self.0.application.unapplied() > 0
+    }
+
+    /// Syncs the log, and waits until all entries that are known to be committed are applied. Returns whether both succeeded.
+    pub(crate) async fn sync_and_apply(&self) -> bool {
+        let (_, committed) = self.0.stores.vote_and_committed();
+        let applied = async {
+            match committed {
+                Some(last) => self.wait_applied(LogIndex(last.index)).await.is_ok(),
+                None => true,
+            }
+        };
+        self.0.stores.sync().await.is_ok() && applied.await
     }
 
     /// The error that stopped raft: the store failed, or an entry cannot be applied. The node must then stop.

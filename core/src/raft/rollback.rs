@@ -279,7 +279,7 @@ impl LocalMember {
     }
 
     /// Enables elections once this member's log has the entry that it requires of other candidates.
-    async fn campaign_once_complete(&self) {
+    pub(super) async fn campaign_once_complete(&self) {
         while self.stores.last() < self.required_entry() {
             self.environment.sleep(self.heartbeat()).await;
         }

@@ -436,6 +436,22 @@ declare_mutants! {
     GatewayReadyBesideStall = "gateway-ready-beside-stall",
     /// A non-member accepts the nodes of other clusters while its own has a leader (rule M25).
     GatewayMixesClusters = "gateway-mixes-clusters",
+    /// A node whose commits or loads stall keeps its shards (rule M26).
+    SlowNodeKeepsShards = "slow-node-keeps-shards",
+    /// A stalled node gives up its shards although its peers are stalled too (rule M26).
+    CommonStallMovesShards = "common-stall-moves-shards",
+    /// A slow node gets shards again after the first probe that it passes (rule M26).
+    SlowNodeReturnsAtOnce = "slow-node-returns-at-once",
+    /// The leader waits for a slow node to drain (rule L5).
+    SlowNodeAwaited = "slow-node-awaited",
+    /// A voter that lags for good keeps its vote (rule M27).
+    LaggingVoterKeepsVote = "lagging-voter-keeps-vote",
+    /// A leader whose link stalls all commits keeps leading (rule M27).
+    SlowLeaderStays = "slow-leader-stays",
+    /// A member whose log is behind routes by the last map that it has applied (rule M28).
+    RoutesByOldMap = "routes-by-old-map",
+    /// A connection takes the jitter of its path for a queue (rule R9).
+    JitterShrinksWindow = "jitter-shrinks-window",
     /// A typed message or reply is accepted whatever form its sender has given (rule J7).
     IgnoresForm = "ignores-form",
 }

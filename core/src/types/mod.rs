@@ -25,5 +25,6 @@ pub(crate) mod tags;
 pub mod time;
 pub mod timeout_scale;
 pub(crate) mod timing;
+pub(crate) mod unfinished;
 pub mod versions;
 pub(crate) mod work;

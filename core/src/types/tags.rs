@@ -22,6 +22,8 @@ pub(crate) const VERSION_TAG: &str = "funk.version";
 pub(crate) const PREPARES_TAG: &str = "funk.prepares";
 /// Name of the tag of a node that cannot do its work (rule M19).
 pub(crate) const CONDITION_TAG: &str = "funk.condition";
+/// Name of the tag of a node that has given up its shards because it is slow (rule M26).
+pub(crate) const SLOW_TAG: &str = "funk.slow";
 /// Name of the tag of a node whose hooks stall a rollout (rule M22).
 pub(crate) const HOOKS_TAG: &str = "funk.hooks";
 /// Name of the tag in which a leader names the members that lag (rule M24).

@@ -113,6 +113,11 @@ impl RecentDurations {
         self.0.push_back(duration);
     }
 
+    /// The latest, or zero if there is none.
+    pub(crate) fn last(&self) -> Duration {
+        self.0.back().copied().unwrap_or_default()
+    }
+
     /// The median, or zero while there are too few samples.
     pub(crate) fn typical(&self) -> Duration {
         if self.0.len() < MIN_SAMPLES {

@@ -51,6 +51,11 @@ pub trait Files: Send + Sync + Debug + 'static {
         Duration::ZERO
     }
 
+    /// The simulated latency of a read that begins now, which the caller must wait out. Zero on a real disk.
+    fn read_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The size of the file system, if it is known.
     fn space(&self) -> Option<Space> {
         None

@@ -6,12 +6,14 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
+use futures_util::FutureExt;
 use tokio::sync::Notify;
 
 use super::files::{File, Files, Space};
 use super::{StorageError, sync_dir};
 use crate::runtime::{Environment, Worker};
 use crate::types::sync::lock;
+use crate::types::unfinished::{Tracker, Unfinished, Work};
 
 /// The file's name. It has no store id, so that a recovery can keep the file.
 pub const FILE: &str = "entities";
@@ -70,6 +72,8 @@ struct Shared {
     checkpoint: Notify,
     drafts: AtomicU64,
     readers: [OnceLock<Option<Worker>>; 3],
+    /// Set once the node runs.
+    tracker: OnceLock<Tracker>,
     on_failure: Box<dyn Fn(String) + Send + Sync>,
     /// The offset and the description of the first corruption.
     corruption: OnceLock<(u64, String)>,
@@ -103,6 +107,7 @@ impl Volume {
             checkpoint: Notify::new(),
             drafts: AtomicU64::new(0),
             readers: Default::default(),
+            tracker: OnceLock::new(),
             on_failure: Box::new(on_failure),
             corruption: OnceLock::new(),
         }))
@@ -241,6 +246,42 @@ impl Volume {
             Some(reader) => Box::pin(reader.run(job)),
             None => Box::pin(std::future::ready(None)),
         }
+    }
+
+    /// Like [`read`](Self::read), for rows that requests wait for. The job counts as unfinished work while it runs (rule M26).
+    pub fn load<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Pin<Box<dyn Future<Output = Option<T>> + Send>> {
+        let (volume, delay) = (self.clone(), self.0.files.read_delay());
+        if delay.is_zero() {
+            return self.read(lane, move || volume.track_read(job));
+        }
+        let (environment, work) = (&self.0.environment, self.begin_read());
+        let read = environment.sleep(delay).map(|()| {
+            work.into_iter().for_each(Unfinished::succeed);
+            job()
+        });
+        // Spawned, because a real read cannot be cancelled either.
+        Box::pin(environment.spawn(read).map(Result::ok))
+    }
+
+    /// Runs a job that reads the disk on this thread. It counts as unfinished work meanwhile.
+    pub fn track_read<T>(&self, job: impl FnOnce() -> T) -> T {
+        let work = self.begin_read();
+        let result = job();
+        work.into_iter().for_each(Unfinished::succeed);
+        result
+    }
+
+    fn begin_read(&self) -> Option<Unfinished> {
+        Some(self.0.tracker.get()?.begin(Work::DiskRead))
+    }
+
+    /// Reports later reads to this tracker.
+    pub(crate) fn report_to(&self, tracker: &Tracker) {
+        self.0.tracker.get_or_init(|| tracker.clone());
     }
 
     /// The error for a file whose content is wrong. It says how to rejoin.

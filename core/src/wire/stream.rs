@@ -56,6 +56,8 @@ pub enum StreamKind {
     Move = 20,
     /// A voter's round trips to the other voters.
     Distances = 21,
+    /// A stalled node's question whether this one works.
+    Probe = 22,
 }
 
 impl StreamKind {
@@ -98,6 +100,7 @@ impl StreamKind {
             19 => Some(Self::Relayed),
             20 => Some(Self::Move),
             21 => Some(Self::Distances),
+            22 => Some(Self::Probe),
             _ => None,
         }
     }
@@ -230,6 +233,7 @@ pub(super) mod tests {
             StreamKind::Relayed,
             StreamKind::Move,
             StreamKind::Distances,
+            StreamKind::Probe,
         ];
         for (byte, kind) in (1..).zip(kinds) {
             assert_eq!(accept_bytes(&[byte, 9]).await, Ok(kind));

@@ -138,6 +138,7 @@ tests:
       - { series: 'funk_ready{job="shop",instance="a"}', values: 1x30 }
       - { series: 'funk_condition{job="shop",instance="a",condition="leases"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="disk"}', values: 0 1 0x7 1x10 0x9 }
+      - { series: 'funk_condition{job="shop",instance="a",condition="slow-link"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="store"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="commits"}', values: 0 1 0x7 1x10 0x9 }
       - { series: 'funk_condition{job="shop",instance="a",condition="store-space"}', values: 0 1 0x7 1x10 0x9 }
@@ -167,6 +168,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="FunkLeasesExpire",condition="leases"}', value: 1 }
           - { labels: '{alertname="FunkDiskHangs",condition="disk"}', value: 1 }
+          - { labels: '{alertname="FunkNodeSlow",condition="slow-link"}', value: 1 }
           - { labels: '{alertname="FunkStoreUnavailable",condition="store"}', value: 1 }
           - { labels: '{alertname="FunkCommitsFail",condition="commits"}', value: 1 }
           - { labels: '{alertname="FunkStoreNearlyFull",condition="store-space"}', value: 1 }

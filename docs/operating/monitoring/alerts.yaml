@@ -108,6 +108,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} hangs"
           description: "Its vote does not count. Check the volume, or replace the node."
+      - alert: FunkNodeSlow
+        expr: funk_condition{condition=~"slow-.+"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.node }} has given up its shards because of the condition {{ $labels.condition }}"
+          description: "The other nodes serve its keys. `funk status` says what to check. Repair that, or replace the node."
       - alert: FunkStoreUnavailable
         expr: funk_condition{condition="store"} == 1
         for: 2m

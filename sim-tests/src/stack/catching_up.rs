@@ -198,7 +198,7 @@ impl World {
     }
 
     /// The places of the voters, the leader's first. Empty without a leader, and during a change of the voters.
-    fn voting(&self) -> Vec<usize> {
+    pub(super) fn voting(&self) -> Vec<usize> {
         let Some(leader) = self.only_leader() else {
             return Vec::new();
         };

@@ -17,6 +17,7 @@ pub mod record;
 mod recovery;
 pub mod service;
 pub mod shrink;
+pub mod sickness;
 pub mod sweep;
 pub mod sweep_reached;
 pub mod timeline;

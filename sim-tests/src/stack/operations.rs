@@ -174,7 +174,7 @@ impl World {
     }
 
     /// The nodes that are there and may vote.
-    fn capable(&self) -> Vec<usize> {
+    pub(super) fn capable(&self) -> Vec<usize> {
         let mut there = self.there();
         there.retain(|&at| self.plan.nodes[at].votes);
         there

@@ -515,6 +515,9 @@ pub struct Plan {
     /// Whether one node stays down after the faults, until the others serve without it.
     #[serde(default)]
     pub recovers_with_majority: bool,
+    /// Whether the run ends with a minority that stays sick (I20). Runs with entities have a drill for that.
+    #[serde(default)]
+    pub ends_sick: bool,
     /// The faults, by time.
     pub strikes: Vec<Strike>,
     /// When all faults end.
@@ -566,6 +569,7 @@ impl Plan {
             zones: 0,
             gateways: 0,
             recovers_with_majority: false,
+            ends_sick: false,
             strikes: Vec::new(),
             calm_at: Duration::ZERO,
             operations: Vec::new(),

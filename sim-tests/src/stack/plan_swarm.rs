@@ -66,6 +66,7 @@ impl Plan {
             zones: 0,
             gateways: 0,
             recovers_with_majority: false,
+            ends_sick: Random::new(seed ^ 0x51c4_51c4).chance(0.33),
             measures_load: Random::new(seed ^ 0x6c6f_6164).chance(0.1),
             strikes: Vec::new(),
             calm_at: random.span(ms(42_000), ms(48_000)),
@@ -100,6 +101,7 @@ impl Plan {
         self.calm_at = BRIEF;
         self.length = ms(0);
         self.operations.clear();
+        self.ends_sick = false;
         self.strikes.retain(|strike| strike.at < BRIEF);
         if self.load.carts == Carts::None {
             self.load.carts = Carts::Own;

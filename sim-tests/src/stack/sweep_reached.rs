@@ -50,6 +50,9 @@ pub const OFTEN: &[&str] = &[
     "slow links",
     "recoveries with a majority",
     "lagging voters that were needed",
+    "slow nodes that gave up their shards",
+    "sick clusters that lost a healthy node",
+    "sick nodes that recovered",
     "members that only a gateway reached",
     "failovers that a gateway followed",
 ];
@@ -120,6 +123,7 @@ pub const WITH_ENTITIES: &[&str] = &[
     "drills in which receipts expire",
     "drills in which calls are retried beyond the retention of receipts",
     "drills with a voter that is behind",
+    "slow nodes that gave up their shards",
     "drills with a restore into a new cluster",
     "drills with a node that missed the end of a restore",
     "slow links",

@@ -3,6 +3,7 @@
 mod engine_schedules;
 mod program;
 mod scenarios;
+mod sick_nodes;
 #[cfg(feature = "speed")]
 mod speed;
 mod stack_swarm;

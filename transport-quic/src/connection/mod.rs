@@ -3,6 +3,7 @@
 pub(crate) mod batching;
 pub(crate) mod congestion;
 pub(crate) mod hello;
+mod jitter;
 pub(crate) mod link;
 mod queueing;
 pub(crate) mod refusal;

@@ -1,9 +1,13 @@
 //! Limits a connection's window so that it keeps only a short queue on a slow link (rule R9).
 //!
 //! Cubic sends until a queue overflows. Heartbeats wait in that queue too, for longer than a lease allows. A queue shows as a round trip
-//! above that of the idle path, so the window stops growing there.
+//! above that of the idle path, so the window stops growing there. The path's own [jitter](super::jitter) is no queue.
 
 use std::time::{Duration, Instant};
+
+use funk::mutants::{Mutant, mutated};
+
+use super::jitter::Jitter;
 
 /// The delay that a connection may add to its path: half of the shortest usual interval between heartbeats.
 const MIN_ALLOWED_DELAY: Duration = Duration::from_millis(10);
@@ -25,6 +29,9 @@ pub(super) struct QueueLimit {
     round_began: Instant,
     /// The most bytes that were in flight in this round.
     peak_bytes: u64,
+    /// The bytes that were in flight with the first packet of this round, which measures the round trip.
+    first_bytes: Option<u64>,
+    jitter: Jitter,
     /// The shortest round trip since the last light round. It rises with a new route or with others' traffic, which a smaller window
     /// would not help against.
     idle_round_trip: Duration,
@@ -39,6 +46,8 @@ impl QueueLimit {
             window: u64::MAX,
             round_began: now,
             peak_bytes: 0,
+            first_bytes: None,
+            jitter: Jitter::default(),
             idle_round_trip: Duration::MAX,
             slow_rounds: 0,
             was_full: false,
@@ -51,6 +60,7 @@ impl QueueLimit {
 
     pub(super) fn on_sent(&mut self, in_flight: u64) {
         self.peak_bytes = self.peak_bytes.max(in_flight);
+        self.first_bytes.get_or_insert(in_flight);
     }
 
     /// `full_window` is the connection's window if data is waiting for it.
@@ -73,12 +83,19 @@ impl QueueLimit {
         if is_light || round_trip < self.idle_round_trip {
             self.idle_round_trip = round_trip;
         }
-        let delay = round_trip - self.idle_round_trip;
+        if let Some(in_flight) = self.first_bytes.take() {
+            self.jitter.record(in_flight, round_trip);
+        }
         let allowed = MIN_ALLOWED_DELAY.max(self.idle_round_trip / ALLOWED_DELAY_DIVISOR);
         let Some(window) = full_window else {
             self.slow_rounds = 0;
             return;
         };
+        let unqueued = match mutated(Mutant::JitterShrinksWindow) {
+            true => self.idle_round_trip,
+            false => self.idle_round_trip + self.jitter.estimate(),
+        };
+        let delay = round_trip.saturating_sub(unqueued);
         let scaled = |factor: f64| ((window as f64 * factor) as u64).max(min_window);
         if delay <= allowed {
             self.slow_rounds = 0;
@@ -92,7 +109,7 @@ impl QueueLimit {
             self.window = scaled(1.0);
         } else {
             self.slow_rounds = 0;
-            let share = (self.idle_round_trip + allowed).div_duration_f64(round_trip);
+            let share = (unqueued + allowed).div_duration_f64(round_trip);
             self.window = scaled(share.max(0.25));
         }
     }
@@ -129,6 +146,32 @@ mod tests {
         let windows = windows(|_, window| Duration::from_nanos(window * 250));
         let is_short = |window: &u64| (20_000..45_000).contains(window);
         assert!(windows[10..].iter().all(is_short), "{windows:?}");
+    }
+
+    /// A delay of up to `max_ms` in each round: the sum of one for each direction.
+    fn jitter(round: usize, max_ms: u64) -> Duration {
+        let draw = |direction: u64| {
+            let mixed = (2 * round as u64 + direction + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            ((mixed ^ mixed >> 31).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 40) % (max_ms * 500)
+        };
+        Duration::from_micros(draw(0) + draw(1))
+    }
+
+    #[test]
+    fn r9_jitter_is_not_congestion() {
+        for first in (0..20_000).step_by(200) {
+            let windows = windows(|round, _| Duration::from_millis(20) + jitter(first + round, 80));
+            let mean = windows.iter().sum::<u64>() / windows.len() as u64;
+            assert!(mean > MAX_WINDOW * 3 / 4, "{windows:?}");
+        }
+    }
+
+    #[test]
+    fn r9_a_slow_link_with_jitter_keeps_a_queue_of_about_that_jitter() {
+        // 1 MB/s, which carry 40 kB in the 40 ms of jitter.
+        let windows = windows(|round, window| Duration::from_micros(window) + jitter(round, 40));
+        let mean = windows[20..].iter().sum::<u64>() / windows[20..].len() as u64;
+        assert!((10_000..60_000).contains(&mean), "{windows:?}");
     }
 
     #[test]

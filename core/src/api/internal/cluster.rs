@@ -26,6 +26,7 @@ use crate::types::ids::{Epoch, LogIndex, MemberKind, NodeId, PeerAddr, ShardId};
 use crate::types::limits::MAX_STREAMS_TO_PEER;
 use crate::types::register::{self, Register};
 use crate::types::time::Time;
+use crate::types::unfinished::{Unfinished, Work};
 use crate::types::versions::{since, stored};
 use crate::wire::encode;
 
@@ -87,7 +88,7 @@ impl Cluster {
     /// Returns once this node has applied the entry at `index`. It needs a node with a log.
     pub async fn applied(&self, index: LogIndex) -> Result<(), ProposeError> {
         let raft = self.node().raft.load_full().ok_or(ProposeError::Stopped)?;
-        let applied = raft.wait_applied(index).await;
+        let applied = self.node().wait_applied(&raft, index).await;
         applied.map_err(|_| ProposeError::Stopped)
     }
 
@@ -203,6 +204,20 @@ impl Cluster {
         reason: Option<String>,
     ) -> bool {
         self.node().set_condition(name, effect, reason)
+    }
+
+    /// Reports an operation that requests wait for. A node whose operations stall gives up its shards (rule M26).
+    pub fn begin_work(&self, work: Work) -> Unfinished {
+        self.node().progress.tracker.begin(work)
+    }
+
+    /// Sets the function that writes and reads an external store, and returns whether that succeeded (rule M26). It must end
+    /// by itself, and must not hold a handle to the node.
+    pub fn set_store_probe(
+        &self,
+        probe: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static,
+    ) {
+        _ = self.node().progress.store_probe.set(Box::new(probe));
     }
 
     /// When the latest preparation of a planned move of this shard ends, or has ended (rule T1).

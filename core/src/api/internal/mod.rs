@@ -25,12 +25,14 @@ pub use crate::api::typed::encoding::{
 };
 pub use crate::api::typed::name::find_by_message_name;
 pub use crate::node::extension;
+pub use crate::node::progress::SHARD_DELAY;
 pub use crate::raft::extension_state;
 pub use crate::runtime::standby::{is_on_standby, on_local_reactor};
 pub use crate::runtime::timer::Timer;
 pub use crate::types::backoff::Backoff;
 use crate::types::call::CallError;
 pub use crate::types::sync::lock;
+pub use crate::types::unfinished::{Unfinished, Work};
 pub use simulation::Simulated;
 
 /// An error that tells whether its call may have been executed. The `History` of `funk-sim` records such calls, also those of

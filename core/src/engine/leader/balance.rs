@@ -105,8 +105,8 @@ impl LeaderState {
             .map(|member| member.instance.clone())
             .collect();
         let mut lost = held.difference(&instances);
-        let any_died = lost.any(|instance| !self.is_alive(cx, instance));
-        let cannot_wait = any_died || nodes.wanted.is_empty();
+        let is_unserved = lost.any(|instance| !self.is_alive(cx, instance) || cx.is_slow(instance));
+        let cannot_wait = is_unserved || nodes.wanted.is_empty();
         if held != instances && !self.try_settle(cx, cannot_wait) {
             return;
         }
@@ -170,7 +170,7 @@ impl LeaderState {
     /// Rule M4: batches changes that come in quick succession into one map. Starts the delay and returns whether it has
     /// passed.
     ///
-    /// The shorter delay (`cannot_wait`) applies if a node has died, because its shards are unserved, and to the final empty
+    /// The shorter delay (`cannot_wait`) applies if a node has died or is slow, because its shards are unserved, and to the final empty
     /// map, which no change can follow. A leaving node still serves, so it can wait.
     fn try_settle(&mut self, cx: &Context<'_>, cannot_wait: bool) -> bool {
         let settle = if cannot_wait {
@@ -186,12 +186,13 @@ impl LeaderState {
         cx.now >= settle_at
     }
 
-    /// Whether the owner of a pinned shard is alive and not excused. Sets a timer for when that may change.
+    /// Whether the owner of a pinned shard is alive, and neither excused nor slow. Sets a timer for when that may change.
     fn is_owner_alive(&self, cx: &Context<'_>, shard: ShardId) -> bool {
         let Some(owner) = cx.committed.owner(shard) else {
             return false;
         };
-        let alive = self.is_alive(cx, owner) && !self.excused.contains(owner);
+        let has_given_up = owner != cx.me && cx.is_slow(owner);
+        let alive = self.is_alive(cx, owner) && !self.excused.contains(owner) && !has_given_up;
         if alive && owner != cx.me {
             let silent_at = self.silent_at(cx, owner);
             cx.alarm.set(silent_at, Timer::LivenessTimeout);

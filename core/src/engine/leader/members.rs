@@ -1,4 +1,4 @@
-//! Proposing changes of the raft configuration, cordons and orders (rules M0 to M3, M9).
+//! Proposing changes of the raft configuration, cordons and orders (rules M0 to M3, M9, M27).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,8 +9,9 @@ use crate::engine::log::entry::LogMessage;
 use crate::engine::membership::Member;
 use crate::engine::timer::Timer;
 use crate::testing::mutants::{Mutant, mutated};
+use crate::types::collect::CollectMap;
 use crate::types::cordons::Cordon;
-use crate::types::ids::{Instance, NodeId};
+use crate::types::ids::{Instance, NodeId, RaftId};
 
 /// How long an order to remove a node stays valid unless it is repeated.
 const REMOVAL_ORDER_TTL: Duration = Duration::from_secs(5);
@@ -74,7 +75,25 @@ impl LeaderState {
         }
     }
 
+    /// Rule M27: notes since when each voter has been of no use to a quorum.
+    fn track_unfit_voters(&mut self, cx: &Context<'_>) {
+        let timing = &cx.settings.timing;
+        let is_unfit = |id: &&RaftId| {
+            let lags = self.lags.lags(cx.now, cx.raft, id, timing)
+                && !mutated(Mutant::LaggingVoterKeepsVote);
+            id.node != cx.me.node
+                && (lags || cx.members.get(&id.node).is_some_and(|it| !it.can_vote()))
+        };
+        let since = |id: &RaftId| {
+            let since = self.unfit_since.get(&id.node).copied();
+            (id.node.clone(), since.unwrap_or(cx.now))
+        };
+        let voters = cx.raft.voters.iter().flatten();
+        self.unfit_since = voters.filter(is_unfit).map(since).collect_map();
+    }
+
     pub(super) fn drive_members(&mut self, cx: &Context<'_>, out: &mut VecDeque<Output>) {
+        self.track_unfit_voters(cx);
         self.may_exit_as_voters.clear();
         if self.changing_members {
             return;
@@ -98,12 +117,12 @@ impl LeaderState {
                     .max(ready_at)
                     .max(self.awake_since),
             );
-            // Rule M20: it responds to pings, but is replaced like a dead voter.
+            // Rule M27: it responds to pings, but is replaced like a dead voter.
             let timing = &cx.settings.timing;
-            match cx.members.get(node).is_some_and(Member::has_lost_vote) {
-                true => silence.max(timing.replace_after).max(timing.dead_after),
-                false => silence,
-            }
+            let unfit_for = self.unfit_since.get(node).map(|&at| cx.now.since(at));
+            let timeout = timing.replace_after.max(timing.dead_after);
+            let unfit_for = unfit_for.filter(|&unfit_for| unfit_for >= timeout);
+            silence.max(unfit_for.unwrap_or_default())
         };
         let owns = |node: &NodeId| {
             is_in_map(cx.committed, node) || cx.pending.is_some_and(|p| is_in_map(&p.map, node))

@@ -103,6 +103,10 @@ impl Context<'_> {
         member.filter(|member| member.instance == *instance)
     }
 
+    fn is_slow(&self, instance: &Instance) -> bool {
+        self.member(instance).is_some_and(Member::is_slow)
+    }
+
     fn tag(&self, instance: &Instance, name: &str) -> Option<&str> {
         self.member(instance)?.tags.get(name)
     }
@@ -196,6 +200,8 @@ pub(super) struct LeaderState {
     next_cordon_cleanup: Time,
     /// When the committed map was applied here, or this leader became ready.
     committed_at: Time,
+    /// Since when each voter has lagged, or has announced that it cannot vote (rule M27).
+    unfit_since: BTreeMap<NodeId, Time>,
     changing_members: bool,
     /// Voters that are leaving and keep their votes (rule M5).
     may_exit_as_voters: BTreeSet<NodeId>,
@@ -251,6 +257,7 @@ impl LeaderState {
             removed: BTreeMap::new(),
             next_cordon_cleanup: now,
             committed_at: now,
+            unfit_since: BTreeMap::new(),
             changing_members: false,
             may_exit_as_voters: BTreeSet::new(),
             change_members_at: now,

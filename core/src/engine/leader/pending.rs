@@ -34,6 +34,14 @@ fn hold(pin: &mut Pin, cx: &Context<'_>) {
     pin.backoff = (backoff * 2).min(DRAIN_BACKOFF_MAX);
 }
 
+/// Rule L5: a slow node may never apply the proposal or drain. If the proposal names it, no other node is left.
+fn has_given_up(cx: &Context<'_>, pending: &Pending, instance: &Instance) -> bool {
+    instance != cx.me
+        && cx.is_slow(instance)
+        && pending.map.member(&instance.node).is_none()
+        && !mutated(Mutant::SlowNodeAwaited)
+}
+
 impl LeaderState {
     pub(super) fn drive_pending(
         &mut self,
@@ -51,7 +59,7 @@ impl LeaderState {
             if self.has_acked(cx, instance, index) {
                 continue;
             }
-            if self.is_silent(cx, instance, index) {
+            if self.is_silent(cx, instance, index) || has_given_up(cx, pending, instance) {
                 let follower = self.followers.entry(instance.clone()).or_default();
                 follower.barred.get_or_insert(cx.committed.index());
                 let lease_expires_at = self.lease_expires_at(cx, instance);

@@ -7,7 +7,7 @@ use super::identity::Identity;
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, StoreId};
-use crate::types::tags::{CONDITION_TAG, Tags};
+use crate::types::tags::{CONDITION_TAG, SLOW_TAG, Tags};
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 
@@ -73,14 +73,19 @@ impl Member {
         self.state.is_there() && is_ready
     }
 
-    /// Whether its disk works, as far as it has announced (rule M20).
+    /// Whether it can acknowledge entries, as far as it has announced (rules M20 and M26).
     pub(crate) fn can_vote(&self) -> bool {
         self.tags.get(CONDITION_TAG) != Effect::NoVote.tag()
     }
 
-    /// Whether its disk has hung for so long that another node should take its place.
+    /// Whether it has been unable to vote for so long that it should not lead.
     pub(crate) fn has_lost_vote(&self) -> bool {
         !self.ready && !self.can_vote()
+    }
+
+    /// Whether it has given up its shards because it is slow (rule M26).
+    pub(crate) fn is_slow(&self) -> bool {
+        !self.ready && self.tags.get(SLOW_TAG).is_some()
     }
 
     /// Whether it has announced that it is leaving. It may be gone by now.

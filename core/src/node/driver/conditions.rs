@@ -1,4 +1,4 @@
-//! Checks the disk and the hooks, and passes the effects of all conditions to the engine (rules M19 to M22, and M24).
+//! Checks the disk and the hooks, and passes the effects of all conditions to the engine (rules M19 to M22, M24 and M26).
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::testing::mutants::{Mutant, mutated};
 use crate::types::backoff::Backoff;
 use crate::types::conditions::Effect;
 use crate::types::settings::Settings;
-use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, LAG_TAG, Tags};
+use crate::types::tags::{CONDITION_TAG, HOOKS_TAG, LAG_TAG, SLOW_TAG, Tags};
 use crate::types::time::Time;
 
 /// The name of the condition of a node that can acquire none of its shards.
@@ -63,9 +63,11 @@ impl Driver {
         if std::mem::replace(&mut self.checks.is_ready, is_ready) != is_ready {
             self.handle(Input::Ready(is_ready));
         }
-        if self.checks.is_acquire_failing && self.checks.trials > 0 {
+        let slow = self.node.slow_cause();
+        if slow.is_some() || self.checks.is_acquire_failing && self.checks.trials > 0 {
             self.engine.skip_unready_delay();
         }
+        self.announce(SLOW_TAG, slow);
         // A node that is starting gossips that it is not ready, so all others need not pull its tags twice.
         let announced = worst.filter(|&worst| self.checks.has_started || worst == Effect::NoVote);
         self.announce(CONDITION_TAG, announced.and_then(Effect::tag));

@@ -129,6 +129,7 @@ impl LeaseExpiries {
     pub(super) fn check(&mut self, node: &Node, engine: &Engine) {
         let (now, lease) = (node.environment.now(), engine.lease());
         let late = self.due.map_or(Duration::ZERO, |due| now.since(due));
+        node.progress.record_delay(now, late);
         let is_stale = now.since(self.stall.0) > engine.config().settings.timing.lease;
         if is_stale || late >= self.stall.1 {
             self.stall = (now, late);

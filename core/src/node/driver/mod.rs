@@ -30,7 +30,7 @@ use super::routing::Installed;
 use super::rpc::status;
 use super::{Command, Ending, Node, Status};
 use crate::engine::membership::Rival;
-use crate::engine::{Engine, Input, LeaseView};
+use crate::engine::{Engine, Input, LeaseView, Routes};
 use crate::runtime::Timer;
 use crate::telemetry::metrics::Sample;
 use crate::testing::observer::Observer;
@@ -338,6 +338,15 @@ impl Driver {
                 let _ = done.send(self.engine.progress(&order));
             }
             Command::ConditionsChanged => self.apply_conditions(),
+            Command::RouteBy(map) => {
+                let routes = Routes::clone(&self.node.routes.load());
+                self.publish_routes(Routes { map, ..routes });
+            }
+            Command::YieldLeadership => {
+                if let (true, Some(raft)) = (self.engine.yield_leadership(), &self.raft) {
+                    raft.handle.abstain();
+                }
+            }
             Command::StepDown => self.handle(Input::StepDown),
             Command::Leave(done) => {
                 self.leaving.push(done);
@@ -410,6 +419,7 @@ impl Driver {
         }
         match raft.reset(inputs, abandons_provisional).await {
             Ok(store) => {
+                raft.handle.report_reads_to(&self.node.progress.tracker);
                 self.node.raft.store(Some(Arc::new(raft.handle.clone())));
                 if let Some(store) = store {
                     self.handle(Input::StoreReplaced(store));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::conditions::ACQUIRE;
 use super::{CANCEL_AT, Done, Driver};
-use crate::engine::{Input, Output};
+use crate::engine::{Input, Output, Routes};
 use crate::node::routing::{Handles, ServingTable};
 use crate::node::rpc::pull_tags;
 use crate::node::{Node, moves};
@@ -115,9 +115,7 @@ impl Driver {
             }
             Output::Routes(routes) => {
                 self.members_changed = true;
-                self.node.routes.store(Arc::new(routes));
-                self.table();
-                self.node.notify_change();
+                self.publish_routes(routes);
             }
             Output::Event(event) => {
                 log(&self.node, &event);
@@ -148,6 +146,17 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Publishes the routes. A member keeps a newer map from the leader until its log has reached that map (rule M28).
+    pub(super) fn publish_routes(&mut self, mut routes: Routes) {
+        let published = self.node.routes.load().map.clone();
+        if self.raft.is_some() && published.index() > routes.map.index() {
+            routes.map = published;
+        }
+        self.node.routes.store(Arc::new(routes));
+        self.table();
+        self.node.notify_change();
     }
 
     /// The serving table. It is replaced when the number of shards becomes known.

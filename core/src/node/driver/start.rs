@@ -14,12 +14,12 @@ use crate::api::handle::Cluster;
 use crate::engine::{Engine, EngineConfig, Input, Routes};
 use crate::node::config::{Checked, StartError};
 use crate::node::extension::Extensions;
-use crate::node::follow;
 use crate::node::moves::{self, Moves};
 use crate::node::routing::{CallIds, Clocks, LeaseCell, ServingTable};
 use crate::node::rpc::proposals::OpenWrites;
 use crate::node::rpc::{distances, load};
 use crate::node::{Conditions, Node, OpenCalls, SharedCounters, Status, Unacquired, WaitingCalls};
+use crate::node::{follow, progress};
 use crate::raft::{
     Bounds, RaftConfig, RaftHandle, RaftPeers, RaftStartError, RpcFailure, SharedState, Stores,
 };
@@ -160,6 +160,7 @@ async fn start_node(
         moves,
         entities: ArcSwapOption::empty(),
         conditions: Conditions::new(parts.conditions),
+        progress: Default::default(),
         is_durable,
         routes,
         table: ArcSwap::from_pointee(ServingTable::new(0, drained_sender.clone())),
@@ -202,6 +203,10 @@ async fn start_node(
     let datagrams = spawn_listeners(&node, &essential, incoming, inputs_sender, is_member);
     if !node.services.is_empty() {
         ready::start(&node, settings.starts_unready);
+    }
+    if let Some(raft) = &raft {
+        raft.handle.report_reads_to(&node.progress.tracker);
+        node.spawn_supervised("the check of progress", progress::watch(node.clone()));
     }
     if is_member && node.moves.is_used() {
         node.spawn_supervised(

@@ -89,7 +89,10 @@ impl Resumption {
                 .max_hold
                 .saturating_sub(node.environment.now().since(begun));
             let is_open = table.is_open(self.shard) || mutated(Mutant::ResumesClosedShard);
-            if self.is_final() || !is_open || node.is_stopped() || left.is_zero() {
+            // Rule M28: the node may know of the next owner long before its log closes the shard.
+            let has_moved = node.routes.load().map.owner(self.shard) != Some(&node.instance)
+                && !mutated(Mutant::ResumesClosedShard);
+            if self.is_final() || has_moved || !is_open || node.is_stopped() || left.is_zero() {
                 self.has_expired.store(true, SeqCst);
                 self.make_final();
                 return false;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
 use super::routing::{self, relay};
-use super::{Node, moves};
+use super::{Node, moves, progress};
 use crate::transport::{BoxFuture, Peer, PeerKind, Stream};
 use crate::types::limits::{MAX_FRAME_BYTES, STREAM_DEADLINE};
 use crate::wire::{self, Encoded, FrameError, StreamKind, decode, encode};
@@ -176,6 +176,7 @@ async fn respond(
         StreamKind::Leave => boxed(ready(Some(orders::leave(node)))),
         StreamKind::Events => boxed(events::serve(node, request)),
         StreamKind::Distances => boxed(distances::serve(node, request)),
+        StreamKind::Probe => boxed(progress::probe::serve(node, &from.instance.node, request)),
         StreamKind::Load => boxed(ready(Some(load::serve(node)))),
     };
     let response = loop {

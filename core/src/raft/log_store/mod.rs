@@ -295,6 +295,12 @@ impl Stores {
         durable.map_or(Duration::ZERO, |durable| durable.journal.sync_latency())
     }
 
+    /// How long the last write took.
+    pub(super) fn last_sync_latency(&self) -> Duration {
+        let durable = self.durable.as_ref();
+        durable.map_or(Duration::ZERO, |it| it.journal.last_sync_latency())
+    }
+
     /// How long the current write has been in flight. Syncs an idle log now and then.
     pub(super) fn probe_disk(&self, now: Time) -> Duration {
         let Some(durable) = &self.durable else {

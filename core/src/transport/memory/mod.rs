@@ -197,6 +197,18 @@ impl MemoryNetwork {
         state.update_streams();
     }
 
+    /// Breaks the open streams between two addresses, as the timeout of a connection does.
+    #[doc(hidden)]
+    pub fn break_streams(&self, a: SocketAddr, b: SocketAddr) {
+        let state = self.lock();
+        let is_between =
+            |stream: &&Open| pair(stream.ends[0].addr, stream.ends[1].addr) == pair(a, b);
+        let streams = state.streams.iter().filter(is_between);
+        let streams = Vec::from_iter(streams.filter_map(|stream| stream.pipes.upgrade()));
+        drop(state);
+        streams.iter().for_each(|pipes| pipes.sever());
+    }
+
     /// Cuts an address off from all that are on the network now.
     pub fn isolate(&self, addr: SocketAddr) {
         let mut state = self.lock();

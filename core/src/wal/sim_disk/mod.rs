@@ -107,6 +107,7 @@ struct State {
     sync_lies: bool,
     sync_dir_lies: bool,
     delay: Duration,
+    read_delay: Duration,
     pins_extents: bool,
     keeps_entities_in_memory: bool,
     /// The number of operations that failed because of an injected fault.
@@ -190,6 +191,12 @@ impl SimDisk {
     /// Sets the latency of every sync.
     pub fn slow_down(&self, delay: Duration) {
         self.state().delay = delay;
+    }
+
+    /// Sets the latency of every load of entities.
+    #[doc(hidden)]
+    pub fn slow_down_reads(&self, delay: Duration) {
+        self.state().read_delay = delay;
     }
 
     /// Cancels the scheduled power loss and sync failure, and removes the size limit. Sync latency and lying are unchanged.
@@ -608,6 +615,10 @@ impl Files for SimDisk {
 
     fn delay(&self) -> Duration {
         self.state().delay
+    }
+
+    fn read_delay(&self) -> Duration {
+        self.state().read_delay
     }
 
     fn space(&self) -> Option<Space> {

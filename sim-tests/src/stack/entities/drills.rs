@@ -55,6 +55,8 @@ pub enum Drill {
     RestoreMissed,
     /// Many timers, messages or jobs become due at once; requests stay quick, and other work begins within a second
     Burst,
+    /// A minority stays sick under load; every key is served within a bound, and the healthy nodes get the votes
+    SickNodes,
 }
 
 impl World {
@@ -116,6 +118,7 @@ impl World {
             Drill::ReceiptsExpire => self.expire_receipts(),
             Drill::VoterBehind => self.transfer_over_slow_link(),
             Drill::ClusterRestored => self.restore_into_new_cluster(&replies),
+            Drill::SickNodes => self.end_with_sick_nodes(),
             Drill::Burst => self.release_burst(),
             Drill::RestoreMissed => self.miss_end_of_restore(),
             Drill::ClockAhead => {

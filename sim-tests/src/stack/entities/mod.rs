@@ -8,7 +8,7 @@ mod feed;
 mod handlers;
 mod lagging;
 mod plan;
-mod probes;
+pub(super) mod probes;
 mod proxied;
 mod receipts;
 mod repairs;

@@ -51,7 +51,7 @@ pub enum Store {
 
 impl Store {
     /// How an external store misbehaves until the faults end.
-    pub(super) fn faults(self) -> Option<StoreFaults> {
+    pub(in crate::stack) fn faults(self) -> Option<StoreFaults> {
         let Self::External { latency, errors } = self else {
             return None;
         };
@@ -136,7 +136,9 @@ impl EntityPlan {
             Some(Drill::StoreUnreachable | Drill::StoreRolledBack | Drill::StoreReplaced) => {
                 external
             }
-            Some(Drill::HangingTimers | Drill::Burst) => random.pick(&[Store::Log, external]),
+            Some(Drill::HangingTimers | Drill::Burst | Drill::SickNodes) => {
+                random.pick(&[Store::Log, external])
+            }
             Some(Drill::VoterBehind | Drill::ClusterRestored | Drill::RestoreMissed) => Store::Log,
             _ => random.pick(&[Store::Log, Store::SmallLog, external, external]),
         };
@@ -202,6 +204,7 @@ impl Plan {
         let drill = drill.or(drawn.map(|(drill, _)| drill));
         // Not drawn, so that other seeds keep their plans.
         let drill = drill.or(match seed % SHOP_PERIOD {
+            12..=18 => Some(Drill::SickNodes),
             19 | 20 => Some(Drill::VoterBehind),
             21 => Some(Drill::ClusterRestored),
             22 => Some(Drill::RestoreMissed),

@@ -36,7 +36,7 @@ pub(super) struct Timers {
 
 /// The reply is the counter's value afterwards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) enum Probe {
+pub(in crate::stack) enum Probe {
     Read,
     Add,
     /// Sent with an idempotency key.
@@ -106,7 +106,7 @@ async fn fire(counter: Entity<u64>, name: String, shared: Shared) -> Result<(), 
 
 impl World {
     /// Keys of one shard, without end.
-    pub(super) fn keys_of(
+    pub(in crate::stack) fn keys_of(
         &self,
         shard: u32,
         prefix: &'static str,

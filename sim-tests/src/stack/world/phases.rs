@@ -63,6 +63,9 @@ impl World {
         self.recover_entities()?;
         self.judge(left)?;
         self.judge_entities()?;
+        if self.plan.ends_sick {
+            self.end_with_sick_nodes()?;
+        }
         Ok(self.outcome(recovered_in))
     }
 
@@ -156,7 +159,7 @@ impl World {
     /// still lapse.
     pub fn recover(&mut self) -> Result<Duration, Failure> {
         let since = self.sim.elapsed();
-        let bound = self.recovery_bound();
+        let mut bound = self.recovery_bound();
         // An fsync that began on a slow disk stays slow after the faults have ended.
         let sync_end = |(until, delay): (Duration, Duration)| until.min(since) + delay;
         let syncs_end = self
@@ -177,6 +180,8 @@ impl World {
             next = now + POLL_INTERVAL;
             // One that was leaving when the faults ended has left by now, and comes back.
             self.start_what_is_down();
+            // A node may be found slow just after the faults have ended.
+            bound = bound.max(self.recovery_bound());
             match self.check_recovered() {
                 Ok(()) => {
                     let (first, leases) = well.get_or_insert_with(|| (now, self.lease_ends()));
@@ -192,7 +197,8 @@ impl World {
 
     /// How long the cluster may take to recover (I8).
     pub(in crate::stack) fn recovery_bound(&self) -> Duration {
-        RECOVERY * self.plan.distance() + self.plan.longest_timeout() + self.longest_back_off()
+        let back_off = self.longest_back_off().max(self.longest_shard_delay());
+        RECOVERY * self.plan.distance() + self.plan.longest_timeout() + back_off
     }
 
     /// When the leases end under which the nodes serve at present, each by its own clock.

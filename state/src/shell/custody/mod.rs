@@ -32,7 +32,7 @@ use crate::engine::custody::{ControlRecord, Mode, StoreId};
 use crate::engine::schedule::Input;
 use crate::mutants::{Mutant, mutated};
 use crate::store::Fence;
-use crate::store::control::Snapshot;
+use crate::store::control::{self, Snapshot};
 use crate::types::error::{Error, ErrorKind};
 
 /// The name of the condition, which a node has from its start.
@@ -346,8 +346,31 @@ impl Custody {
         );
     }
 
+    /// Rule M26: whether this node can use an external store now. The check renews the node's lease, which is a write.
+    async fn probe_store(&self) -> bool {
+        let probe = async {
+            self.check(false).await?;
+            if self.standing.borrow().closure().is_some() {
+                return Ok(false);
+            }
+            let row = [(control::SHARD, control::KEY)];
+            self.gateway.store.load(&row).await.map(|_| true)
+        };
+        !self.gateway.fails_with_cluster() && matches!(self.gateway.request(probe).await, Ok(true))
+    }
+
     pub(super) async fn keep_custody(self: Arc<Self>) {
         if let Ok(cluster) = self.node.cluster() {
+            let custody = Arc::downgrade(&self);
+            cluster.set_store_probe(move || {
+                let custody = custody.upgrade();
+                Box::pin(async move {
+                    match custody {
+                        Some(custody) => custody.probe_store().await,
+                        None => false,
+                    }
+                })
+            });
             cluster
                 .finish_before_stop(async {
                     tokio::select! {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk::internal::lock;
+use funk::internal::{Unfinished, Work, lock};
 use funk::moves::Transferred;
 use funk::transport::BoxFuture;
 use funk::{Builder, Cluster, ShardId};
@@ -117,6 +117,9 @@ impl Gateway {
         let node = &self.node;
         let environment = self.node.environment();
         let begun = environment.now();
+        // Rule M26. The core tracks the log's own work.
+        let cluster = self.log.is_none().then(|| node.cluster().ok()).flatten();
+        let work = cluster.map(|cluster| cluster.begin_work(Work::Store));
         let result = environment
             .timeout(STORE_TIMEOUT, request)
             .await
@@ -127,6 +130,7 @@ impl Gateway {
             });
         let mut health = self.health();
         let Err(error) = &result else {
+            work.into_iter().for_each(Unfinished::succeed);
             if health.succeeded() {
                 tracing::info!(node = %node.name(), "the store of the entities works again");
             }

@@ -182,7 +182,10 @@ impl LogStore {
             return Box::pin(ready(Ok(read.in_memory())));
         }
         let volume = self.volume();
-        let found = volume.read(lane, move || read.finish());
+        let found = match lane {
+            Lane::Loads | Lane::Scans => volume.load(lane, move || read.finish()),
+            Lane::Background => volume.read(lane, move || read.finish()),
+        };
         Box::pin(async move {
             let panicked = || Err(std::io::Error::other("reading it panicked"));
             found.await.unwrap_or_else(panicked).map_err(|error| {

@@ -140,9 +140,11 @@ impl ExtensionState for LogStore {
             self.replace_table(Table::default());
         }
         let known = entry.known(&lock(&self.0.table));
-        let known = known
-            .finish()
-            .inspect_err(|error| self.volume().fail(error))?;
+        let known = match known.blocks {
+            true => self.volume().track_read(|| known.finish()),
+            false => known.finish(),
+        };
+        let known = known.inspect_err(|error| self.volume().fail(error))?;
         Ok(self.apply_entry(entry, known, applied.index))
     }
 

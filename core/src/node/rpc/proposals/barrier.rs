@@ -31,7 +31,7 @@ pub(crate) async fn barrier(node: &Arc<Node>) -> Result<(), ProposeError> {
     });
     let index = index.await.map_err(|_| ProposeError::Stopped)??;
     let raft = node.raft.load_full().ok_or(ProposeError::Stopped)?;
-    let applied = raft.wait_applied(index).await;
+    let applied = node.wait_applied(&raft, index).await;
     applied.map_err(|_| ProposeError::Stopped)
 }
 

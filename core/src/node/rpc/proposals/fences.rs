@@ -87,7 +87,7 @@ async fn set_fence(node: &Arc<Node>, below: u64) -> bool {
         ..ProposeRequest::default()
     };
     match send(node, &routes, leader, fence).await {
-        ProposeResponse::Settled(index) => raft.wait_applied(index).await.is_ok(),
+        ProposeResponse::Settled(index) => node.wait_applied(&raft, index).await.is_ok(),
         _ => false,
     }
 }

@@ -27,6 +27,7 @@ use crate::types::ids::{Epoch, LogIndex, NodeId, PeerAddr, ShardId, Term};
 use crate::types::limits::{MAX_APP_ENTRY_BYTES, MAX_FRAME_BYTES};
 use crate::types::register;
 use crate::types::shard_map::StaleEpoch;
+use crate::types::unfinished::{Unfinished, Work};
 use crate::wire::{Content, NotSent, RpcError, decode, encode};
 pub(crate) use barrier::{Barriers, barrier};
 pub(crate) use fences::settle;
@@ -91,6 +92,16 @@ enum ProposeResponse {
     Settled(LogIndex),
     /// No later entry was committed when the barrier arrived.
     ReadIndex(LogIndex),
+}
+
+impl ProposeResponse {
+    /// Counts the work as a success if its entry was committed.
+    fn ends(self, work: Option<Unfinished>) -> Self {
+        if let (Some(work), Self::Applied(..) | Self::Stale(_) | Self::Settled(_)) = (work, &self) {
+            work.succeed();
+        }
+        self
+    }
 }
 
 /// The outcome of one attempt.
@@ -196,6 +207,21 @@ async fn send(
     if *leader == node.instance.node {
         return append(node, request).await;
     }
+    let work = begin_work(node, &request);
+    forward(node, routes, leader, request).await.ends(work)
+}
+
+/// Rule M26. A barrier needs no disk, so its success would hide that proposals stall.
+fn begin_work(node: &Node, request: &ProposeRequest) -> Option<Unfinished> {
+    (!request.is_barrier).then(|| node.progress.tracker.begin(Work::Proposal))
+}
+
+async fn forward(
+    node: &Arc<Node>,
+    routes: &Routes,
+    leader: &NodeId,
+    request: ProposeRequest,
+) -> ProposeResponse {
     let Some(to) = routes
         .addrs
         .get(leader)
@@ -290,7 +316,7 @@ async fn interpret(
         ProposeResponse::Applied(index, response) => {
             let raft = node.raft.load_full();
             let applied = match raft {
-                Some(raft) => raft.wait_applied(index).await,
+                Some(raft) => node.wait_applied(&raft, index).await,
                 // A non-member has no replica to wait for.
                 None => Ok(()),
             };
@@ -313,11 +339,13 @@ async fn interpret(
 
 /// Appends on this node, if it leads.
 async fn append(node: &Arc<Node>, request: ProposeRequest) -> ProposeResponse {
-    match request.id {
+    let work = begin_work(node, &request);
+    let response = match request.id {
         _ if request.is_barrier => barrier::serve(node).await,
         Some(id) => fences::append(node, request, id).await,
         None => append_in(node, None, request).await,
-    }
+    };
+    response.ends(work)
 }
 
 /// Appends on this node if it leads, and only in `term` if one is given.
