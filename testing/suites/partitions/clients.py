@@ -5,9 +5,9 @@ import itertools
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from random import Random
 
@@ -25,6 +25,10 @@ PAUSE_SECONDS = 0.06
 # A client gives up on a request after this time. The proxies may still execute it.
 REQUEST_TIMEOUT = 3
 BLOB_BYTES = 400_000
+FLOOD_WRITERS = 16
+FLOOD_BYTES = 100_000
+FLOOD_PAUSE_SECONDS = 0.4
+TIMED_PAUSE_SECONDS = 0.2
 
 
 class Clients:
@@ -140,6 +144,27 @@ class Clients:
     def store_blobs(self, node: Node, keys: Iterable[int]) -> None:
         for key in keys:
             self.insist(node, "POST", f"/blobs/{key}?size={BLOB_BYTES}")
+
+    def flooding(self, node: Node) -> AbstractContextManager[object]:
+        """Writes about 3 MB/s through this node. Each writer keeps to its key, so one that waits for its owner holds up no other."""
+
+        def store(writer: int) -> None:
+            self.send(node, "POST", f"/blobs/{writer}?size={FLOOD_BYTES}")
+
+        return clients(FLOOD_WRITERS, store, FLOOD_PAUSE_SECONDS)
+
+    @contextmanager
+    def timing_lists(self, node: Node) -> Iterator[Callable[[], float]]:
+        """Keeps appending to each list through this node. Yields a function that returns the longest time that a list has gone without a success."""
+        successes = [[self.now()] for _ in LISTS]
+
+        def append(number: int) -> None:
+            self.appends[LISTS[number]].append(write := self.write(LISTS[number], [node]))
+            if write.outcome is Outcome.ACKNOWLEDGED:
+                successes[number].append(self.now())
+
+        with clients(len(LISTS), append, TIMED_PAUSE_SECONDS):
+            yield lambda: max(later - earlier for times in successes for earlier, later in itertools.pairwise([*times, self.now()]))
 
     def summary(self) -> str:
         def counted(writes: Sequence[Write]) -> str:

@@ -1,7 +1,7 @@
 """The faults. Each leaves a majority that can talk, so service must return while it lasts, and again through all nodes afterwards."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
@@ -153,6 +153,25 @@ def slow_transfer(drill: Drill) -> None:
         return_over_slow_link(drill, behind, lambda received: received > BEGUN_BYTES and bool(behind.files("entities.partial")))
 
 
+def sick_member(drill: Drill) -> None:
+    """A member's link stays slower than the writes, or it stays cut off from PostgreSQL. Reports how long keys waited."""
+    cluster, sick, gateway = drill.cluster, drill.follower(), drill.cluster.gateway
+    is_log = cluster.store == "log"
+    condition = "slow-link" if is_log else "slow-store"
+    with drill.fault(f"{drill.describe(sick)} stays sick with {condition}"), ExitStack() as sickness:
+        cluster.until("a settled cluster", lambda: all(map(Node.is_settled, cluster.nodes)))
+        longest_wait = sickness.enter_context(drill.clients.timing_lists(gateway))
+        if is_log:
+            sickness.enter_context(cluster.network.slowed(sick.host))
+            sickness.enter_context(drill.clients.flooding(gateway))
+        else:
+            sickness.enter_context(cluster.network.cut_from_store(sick.host))
+        cluster.until(f"{sick.name} to report {condition}", lambda: f'"{condition}"' in (sick.probe("/status") or ""))
+        expect(sick.probe("/readyz") is None, f"{sick.name} is ready")
+        drill.expect_service(cluster.all_nodes())
+        drill.say(f"  keys waited for at most {longest_wait():.1f} s")
+
+
 def kill_follower(drill: Drill) -> None:
     """A follower and its program are killed, and start again."""
     drill.kill(drill.follower())
@@ -173,5 +192,5 @@ def graceful_stop(drill: Drill) -> None:
 
 FAULTS: dict[str, Callable[[Drill], None]] = {
     fault.__name__.replace("_", "-"): fault
-    for fault in (one_way_cut, two_way_cut, cut_link, cut_from_members, slow_link, slow_transfer, kill_follower, kill_leader, graceful_stop)
+    for fault in (one_way_cut, two_way_cut, cut_link, cut_from_members, slow_link, slow_transfer, sick_member, kill_follower, kill_leader, graceful_stop)
 }

@@ -1,11 +1,11 @@
 """A network namespace for each node. This process's own namespace routes between them, so the links are cut and slowed down there.
 
-The clients and PostgreSQL are in the router's namespace, and no cut affects them.
+The clients and PostgreSQL are in the router's namespace, and cuts between hosts do not affect them.
 """
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from ..commands import expect, output
@@ -16,6 +16,16 @@ ROUTER = "10.0.0.1"
 
 def execute(line: str) -> str:
     return output(*line.split())
+
+
+@contextmanager
+def dropping(chain: str, packets: str) -> Iterator[None]:
+    execute(f"nft add rule ip links {chain} {packets} counter drop")
+    try:
+        yield
+        expect("counter packets 0 " not in execute(f"nft list chain ip links {chain}"), "the cut has dropped no packet")
+    finally:
+        execute(f"nft flush chain ip links {chain}")
 
 
 class Network:
@@ -30,6 +40,7 @@ class Network:
         execute(f"ip address replace {ROUTER}/32 dev lo")
         execute("nft add table ip links")
         execute("nft add chain ip links cuts { type filter hook forward priority 0 ; }")
+        execute("nft add chain ip links store { type filter hook input priority 0 ; }")
 
     def add_host(self) -> str:
         """Returns the address of a new host."""
@@ -48,16 +59,14 @@ class Network:
         """The words before a command that runs on this host."""
         return ["nsenter", f"--net={self.namespaces[host]}"]
 
-    @contextmanager
-    def cut(self, links: Iterable[tuple[str, str]]) -> Iterator[None]:
+    def cut(self, links: Iterable[tuple[str, str]]) -> AbstractContextManager[None]:
         """Silently drops the packets from the first host of each pair to the second."""
         pairs = " , ".join(f"{source} . {destination}" for source, destination in links)
-        execute(f"nft add rule ip links cuts ip saddr . ip daddr {{ {pairs} }} counter drop")
-        try:
-            yield
-            expect("counter packets 0 " not in execute("nft list chain ip links cuts"), "the cut has dropped no packet")
-        finally:
-            execute("nft flush chain ip links cuts")
+        return dropping("cuts", f"ip saddr . ip daddr {{ {pairs} }}")
+
+    def cut_from_store(self, host: str) -> AbstractContextManager[None]:
+        """Silently drops this host's packets to PostgreSQL. The clients use other addresses of the router."""
+        return dropping("store", f"ip saddr {host} ip daddr {ROUTER}")
 
     @contextmanager
     def slowed(self, host: str) -> Iterator[Callable[[], int]]:
