@@ -35,7 +35,7 @@ fn needed_for_stream(kind: StreamKind) -> Certificate {
         ClientCall | Status | Cordon | Clock | Map | History | Events => Certificate::Client,
         Order => Certificate::Operator,
         Raft | Call | Tags | Propose | Observe | Weights | Extension | Leave | Load | Relay
-        | Relayed | Move | Distances => Certificate::Node,
+        | Relayed | Move | Distances | Probe => Certificate::Node,
     }
 }
 

@@ -152,7 +152,7 @@ mod tests {
     fn m26_a_slow_node_must_stay_well_and_for_longer_after_each_relapse() {
         let verdict = &mut Verdict::default();
         let fall_ill =
-            |verdict: &mut Verdict, second| [0, 1].map(|more| stall(verdict, second + more));
+            |verdict: &mut Verdict, second: u64| [0, 1].map(|more| stall(verdict, second + more));
         fall_ill(verdict, 0);
         verdict.record_probe(at(2), true);
         assert_eq!(verdict.effect(at(4)), Effect::NoVote);
