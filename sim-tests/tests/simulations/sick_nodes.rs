@@ -54,6 +54,13 @@ fn gives_up(mut world: World, sickness: Sickness, who: Sick) -> bool {
     world.count("slow nodes that gave up their shards") > 0
 }
 
+/// Returns whether another node has taken over from the sick leader.
+fn steps_down(mut world: World, sickness: Sickness) -> bool {
+    let leader = world.only_leader().unwrap();
+    check(&mut world, sickness, Sick::Leader);
+    world.only_leader() != Some(leader)
+}
+
 fn on_log(transport: Transport) -> World {
     world(1, 3, Some(Store::Log), transport)
 }
@@ -83,10 +90,15 @@ fn m26_a_node_whose_disk_is_slow_or_hangs_gives_up_its_shards() {
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
 fn m26_a_node_that_cannot_reach_the_store_gives_up_its_shards() {
-    for who in [Sick::Follower, Sick::Leader] {
-        let world = world(1, 3, Some(EXTERNAL), Transport::Tcp);
-        assert!(gives_up(world, Sickness::StoreUnreachable, who));
-    }
+    let world = world(1, 3, Some(EXTERNAL), Transport::Tcp);
+    assert!(gives_up(world, Sickness::StoreUnreachable, Sick::Follower));
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn m27_a_leader_that_cannot_reach_the_store_steps_down() {
+    let world = world(1, 3, Some(EXTERNAL), Transport::Tcp);
+    assert!(steps_down(world, Sickness::StoreUnreachable));
 }
 
 #[test]
@@ -130,10 +142,7 @@ fn m27_a_healthy_node_takes_the_vote_of_one_that_lags_for_good() {
 #[ignore = "a long simulation: .ci/run simulations"]
 fn m27_a_leader_with_a_slow_link_steps_down() {
     for sickness in [Sickness::SlowUplink, Sickness::SlowDownlink] {
-        let mut world = on_log(Transport::Tcp);
-        let leader = world.only_leader().unwrap();
-        check(&mut world, sickness, Sick::Leader);
-        assert_ne!(world.only_leader(), Some(leader), "{sickness:?}");
+        assert!(steps_down(on_log(Transport::Tcp), sickness), "{sickness:?}");
     }
 }
 

@@ -145,7 +145,7 @@ fn hang_disk(role: Role, nodes: u16, is_idle: bool) {
             .unwrap();
         let (sick, other) = (&world.node(n).cluster, &world.node(n % nodes + 1).cluster);
         let disk = &disks[usize::from(n) - 1];
-        disk.slow_down(35 * SECOND);
+        disk.slow_down(25 * SECOND);
         if !is_idle {
             let _ = other.call(add("first").deadline(SECOND)).await;
         }
@@ -157,9 +157,10 @@ fn hang_disk(role: Role, nodes: u16, is_idle: bool) {
                 .unwrap();
         }
         assert_ne!(other.leader().as_ref(), Some(sick.node_id()));
-        assert!(sick.health().ready.unwrap_err().contains("data directory"));
         assert!(other.health().settled.is_err());
-        sleep(SECOND).await;
+        // Rule M27: a spare node gets the vote after ten seconds.
+        sleep(11 * SECOND).await;
+        assert!(sick.health().ready.unwrap_err().contains("disk"));
         assert_eq!(other.status().fault_tolerance, Some(u32::from(nodes) - 3));
         disk.slow_down(Duration::ZERO);
         all_settle(&world).await;
