@@ -6,9 +6,10 @@ The model of steps finds a change that overwrites another.
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 from .history import Attempt, History, require
-from .scenario import Json, Released, all_operations
+from .scenario import KINDS, Json, Released, all_operations
 
 # A scope, and the name of an operation.
 Effect = tuple[str | None, str]
@@ -18,6 +19,7 @@ class Effects:
     def __init__(self, scenario: Json, history: History, released: Released) -> None:
         self.history = history
         self.is_unversioned = scenario.get("variant") == "unversioned"
+        self.marks_steps = KINDS[scenario["kind"]].marks_steps
         self.has_effects = any(each["op"] in ("effect", "rewrite") for each in all_operations(scenario))
         self.scopes = history.new_scopes(released)
         self.events = [event for event in history.of_type("effect") if self._effect(event)[0] in self.scopes]
@@ -85,13 +87,21 @@ class Effects:
         older = (other for other in self.history.predecessors(attempt) if other.release != attempt.release)
         return {(call.name, call.use) for other in older for call in other.calls} - {(call.name, call.use) for call in attempt.calls}
 
+    def _unstored(self, older: list[Attempt], unreached: set[tuple[str, int]]) -> set[tuple[str, int]]:
+        """The calls that may have been cut off before their first commit, while the position was an operation that is now unreached."""
+        calls = [call for other in older for call in other.calls]
+        # An update runs its action before any commit, and so may a step without a mark.
+        stored = {(call.name, call.use) for call in calls if call.outcome or (self.marks_steps and any(each.step["op"] == "step" for each in call.tries))}
+        pairs = (pair for other in older for pair in pairwise((call.name, call.use) for call in other.calls))
+        return {call for previous, call in pairs if previous in unreached} - stored
+
     def _may_stop_at_an_edit(self, attempt: Attempt) -> bool:
         """W26: whether the attempt has come to something new or to its end, before an operation that the other release has called."""
         older = [other for other in self.history.predecessors(attempt) if other.release != attempt.release]
         others = [call for other in older for call in other.calls]
-        known = {(call.name, call.use) for call in others}
-        if not self._unreached(attempt):
+        if not (unreached := self._unreached(attempt)):
             return False
+        known = {(call.name, call.use) for call in others} - self._unstored(older, unreached)
         new = [call for call in attempt.calls if not call.outcome and not call.tries and (call.name, call.use) not in known]
         has_ended = any(event["type"] in ("return", "raise") for event in attempt.events)
         if self.is_unversioned:
