@@ -438,9 +438,15 @@ fn harm(arrival: Option<&Arrival>) -> String {
         Some(new) => format!("the new step {:?} could repeat an action", new.name),
         None => "its end could leave work undone".to_owned(),
     };
-    let version = match arrival.is_some_and(|arrival| arrival.takes_events) {
-        true => "raise the job's version and keep the old wait for jobs of the old version",
-        false => "raise the job's version",
+    let version = match arrival {
+        Some(new) if new.takes_events => {
+            "raise the job's version and keep the old wait for jobs of the old version"
+        }
+        // The higher version alone would let a renamed step run again.
+        Some(new) if !new.is_wait => {
+            "raise the job's version and keep the old steps for jobs of the old version"
+        }
+        _ => "raise the job's version",
     };
     format!(
         "and {harm}; after a change of the code, restore the old names or {version}; \
