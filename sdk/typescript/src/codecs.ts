@@ -48,7 +48,7 @@ export const json = {
   encode(value: unknown): string {
     if (typeof value === 'string' || Number.isFinite(value)) return JSON.stringify(value);
     const encoded: string | undefined = encodeOrBlame(value, (part) => JSON.stringify(part, rejectLossy));
-    if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value, or call delete()`);
+    if (encoded === undefined) throw new TypeError(`${typeof value} cannot be stored as JSON; pass or return a value; only delete() removes one`);
     return encoded;
   },
   /** Parses JSON, without checking that it is a `T`. Throws a `RangeError` for a number that JavaScript would round. */

@@ -75,6 +75,7 @@ function readingOf<R>(options: Codec<R> | ResultOptions<R>): Reading<R> {
 function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOptions<R>, defaultCodec = resultJson as Codec<R>): StepPlan<R> {
   const { codec = defaultCodec, migrate, timeout, retry, limit, attempts, backoff, maxBackoff, ...others } = options;
   for (const other of Object.keys(others)) throw new TypeError(`a step has no ${other}; use attempts, backoff, maxBackoff, timeout, retry, limit, migrate and codec`);
+  if (typeof action !== 'function') throw new TypeError(`the action of the step "${name}" must be a function; pass (id) => work(id), because work(id) would run in every attempt`);
   if (timeout !== undefined && !(typeof timeout === 'number' && timeout > 0)) throw new TypeError(`the timeout of the step "${name}" must be a number of seconds above 0`);
   if (retry !== undefined && typeof retry !== 'function') throw new TypeError(`the option retry of the step "${name}" must be a function of the error and the try's number`);
   // Not `instanceof`, because a program may load both builds of this package.
