@@ -71,6 +71,14 @@ def test_a_job_overwrites_no_change_that_it_has_not_seen(key: str, kind: Kind[di
     assert (value(key, kind), plain.call_sync(key, Runs())) == ({"meanwhile": 1, "packed": 1}, ["read", "went on"])
 
 
+@pytest.mark.parametrize("kind", [plain, reverted], ids=str)
+def test_a_read_after_a_merged_write_gets_the_merged_value(key: str, kind: Kind[dict[str, int]]) -> None:
+    with transaction(key, kind=kind) as entity:
+        entity.set({"packed": 0})
+    run(key, "reread", attempts=1, kind=kind)
+    assert value(key, kind) == {"meanwhile": 2, "packed": 1}
+
+
 def test_a_second_start_compensates_the_first_job(key: str) -> None:
     for starts in (1, 2):
         with transaction(key, kind=seats) as seat:

@@ -233,6 +233,7 @@ export class Session {
     const transaction = this.#readTarget();
     const { cache, ends } = transaction;
     if (cache.value === undefined) {
+      cache.isRequested = true;
       const value = await this.read('');
       if (ends !== transaction.ends) throw new PlatformError(409, 'the transaction ended during a read; await reads before commit() and rollback()');
       if (cache.value === undefined) cache.value = value;
@@ -278,7 +279,11 @@ export class Session {
   setValue(value: Stored): void {
     const transaction = this.#writeTarget();
     if (!transaction || isSame(value, transaction.cache.value)) return;
-    transaction.setValue(value, [operation('PUT', '', value), ...this.deriveTerms(value, transaction.cache.value)]);
+    const { cache } = transaction;
+    transaction.writeValue([operation('PUT', '', value), ...this.deriveTerms(value, cache.value)]);
+    // A job may store a copy from an earlier transaction. Only the proxy knows what it merges that with (rule W25).
+    const mayBeMerged = this.#seen !== undefined && cache.value === undefined && !cache.isRequested;
+    if (!mayBeMerged) cache.value = value;
   }
 
   /** Sets the terms of the value as it is. */

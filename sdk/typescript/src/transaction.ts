@@ -16,8 +16,13 @@ export class Transaction {
   ends = 0;
   /** How many replacements of the value have been requested, and the number of the last that has taken effect. A deletion is one too. */
   readonly replacements = { requested: 0, applied: 0 };
-  /** Replaced at each end, so that a late reply cannot fill the next one's. `null`: the key has no value. */
-  cache: { value?: Stored | null } = {};
+  /** Replaced at each end, so that a late reply cannot fill the next one's. */
+  cache: {
+    /** `null`: the key has no value. */
+    value?: Stored | null;
+    /** Whether a read of the value has been sent. */
+    isRequested?: boolean;
+  } = {};
   /** Updates that wait for the value, and signals that wait for their reply. The transaction ends only after them. */
   readonly updates = new Set<Promise<unknown>>();
   readonly afterCommit: (() => unknown)[] = [];
@@ -29,7 +34,7 @@ export class Transaction {
   isClosed = false;
   #buffer: string[] = [];
   #bufferedCharacters = 0;
-  /** Where the buffer has the writes of the last `setValue`, so that the next can replace them if they are still the last. */
+  /** Where the buffer has the writes of the last `writeValue`, so that the next can replace them if they are still the last. */
   #valueWrites: { start: number; end: number } | undefined;
 
   constructor(
@@ -63,12 +68,11 @@ export class Transaction {
   }
 
   /** `writes` store the value and its terms. */
-  setValue(value: Stored, writes: string[]): void {
+  writeValue(writes: string[]): void {
     const replaced = this.#valueWrites?.end === this.#buffer.length ? this.#valueWrites : undefined;
     this.push(writes);
     if (replaced) this.#bufferedCharacters -= this.#buffer.splice(replaced.start, replaced.end - replaced.start).join('').length;
     this.#valueWrites = { start: this.#buffer.length - writes.length, end: this.#buffer.length };
-    this.cache.value = value;
   }
 
   /** Removes the unsent writes, for the caller to send. */

@@ -136,6 +136,14 @@ for (const [kind, how] of [['seller', 'end'], ['seller', 'commit'], ['seller', '
   });
 }
 
+for (const [kind, how] of [['seller', 'end'], ['seller', 'step'], ['reverting', 'end']]) {
+  test(`a read after a merged write gets the merged value: ${kind} ${how}`, async () => {
+    const order = create(kind);
+    await order.transact(['set', { address: 'old' }]);
+    assert.deepEqual([await order.run(`reread:${how}`), await order.transact(['get'])], ['new', [{ address: 'new', status: 'packed' }]]);
+  });
+}
+
 for (const [job, { before, after, notes }] of Object.entries(READERS)) {
   test(`a job that reads its entity takes effect as if it had run once: ${job}`, async () => {
     const account = create('account');

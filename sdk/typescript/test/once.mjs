@@ -50,6 +50,15 @@ for (const kind of [sellers, reverting]) {
     if (how === 'commit') await job.commit();
     job.setResult(null);
   });
+  kind.job('reread', async (job, how) => {
+    const order = await job.get();
+    await job.step('pack', () => kind.call(job.key, Move('new')));
+    const store = async () => {
+      job.set({ ...order, status: 'packed' });
+      return (await job.get()).address;
+    };
+    job.setResult(await (how === 'step' ? job.step('store', store) : store()));
+  });
 }
 
 /** Its handler does not await its signal, except with `later`. */

@@ -385,6 +385,11 @@ class Session:
     def get(self, model: Any, default: Any) -> Steps[Any]:
         self._use()
         self.check_model(model)
+        # A job has stored a copy from an earlier transaction. Only the proxy knows what it merges that with (rule W25).
+        if self._stored is ... and self._tracked and self.root.last_read is not ...:
+            yield from self._read_for_revert()
+            self._write_value()
+            self._stored = ...
         if self._stored is ... and not self._tracked:
             [stored] = yield from self.read("")
             # Another task may have deleted the value meanwhile.

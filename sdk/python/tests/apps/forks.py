@@ -156,6 +156,16 @@ def overwrite(job: Job[dict[str, int]]) -> None:
     runs[job.key].append("went on")
 
 
+@plain.job("reread")
+@reverted.job("reread")
+def reread(job: Job[dict[str, int]]) -> None:
+    """It stores an outdated copy, and then changes the field that a call has changed."""
+    counts = job.get()
+    job.step("pack", lambda _: job.call(job._session.kinds[job._session.kind_name], job.key, Add("meanwhile")))
+    job.set({**counts, "packed": 1})
+    job.get()["meanwhile"] += 1
+
+
 @seats.job("book")
 async def book(job: AsyncJob[dict[str, int]]) -> None:
     await job.step("reserve", lambda _: runs[job.key].append("reserve"))
