@@ -130,7 +130,7 @@ async def steps(warehouse: Warehouse, order: AsyncEntity[Order]) -> None:
     @orders.job("fulfil")
     async def fulfil(job: AsyncJob[Order]) -> None:
         hold = await job.step("reserve", warehouse.reserve, Hold)
-        if await job.wait_for("payment", Paid, timeout=3600):
+        if await job.wait_for("payment", Paid, timeout=3600) is not None:
             await job.step("ship", lambda id: warehouse.ship(id, hold))
         else:
             await job.step("release", lambda id: warehouse.release(id, hold))

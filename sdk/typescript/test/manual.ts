@@ -78,7 +78,8 @@ export async function callsAndMessages(order: Entity<Order>) {
 export async function steps(warehouse: Warehouse, order: Entity<Order>) {
   orders.job('fulfil', async (job) => {
     const hold = await job.step('reserve', warehouse.reserve);
-    if (await job.waitFor('payment', { after: 3600 })) await job.step('ship', (id) => warehouse.ship(id, hold));
+    const payment = await job.waitFor('payment', { after: 3600 });
+    if (payment !== undefined) await job.step('ship', (id) => warehouse.ship(id, hold));
     else await job.step('release', (id) => warehouse.release(id, hold));
   });
   order.startJob('fulfil');
