@@ -137,7 +137,10 @@ impl Steps<'_> {
         let stored: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
         match &stored {
             Some(stored) => wait.adopt(stored),
-            None if attempt.failure.is_some() && self.first_stored(job, wait).await?.is_none() => {
+            // A plain wait stores nothing if its signal was consumed before. A race always stores its winner.
+            None if attempt.failure.is_some()
+                && (wait.is_race() || self.first_stored(job, wait).await?.is_none()) =>
+            {
                 self.note_handlers(attempt, HANDLER, &wait.name)?
             }
             None => {}
