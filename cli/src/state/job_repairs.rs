@@ -1,5 +1,6 @@
 //! `funk state retry` and `cancel` for listed jobs. A job that has moved on since is left alone (rule W22).
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -196,6 +197,22 @@ fn read_listed(path: &Path, filter: &Filter) -> Result<Vec<(Listed, String)>, Fa
     Ok(jobs)
 }
 
+/// The lines of the listed jobs that have not moved on.
+async fn still_as_listed(
+    all: Shards<'_>,
+    filter: &Filter,
+    listed: impl Iterator<Item = (&Listed, String)>,
+) -> Result<Vec<String>, Failure> {
+    let id = |job: &Listed| {
+        let names = (job.kind.clone(), job.job.clone());
+        (key_of(job), names, job.revision.clone())
+    };
+    let present = filter.collect(all).await?;
+    let present: BTreeSet<_> = present.iter().map(|job| id(&Listed::from(job))).collect();
+    let unchanged = listed.filter(|(job, _)| present.contains(&id(job)));
+    Ok(unchanged.map(|(_, line)| line).collect())
+}
+
 impl Bulk {
     /// Lists first, so that a job that fails again at once is not changed twice.
     pub(super) async fn run(
@@ -215,7 +232,11 @@ impl Bulk {
         };
         let verb = repair.verb();
         if self.dry_run {
-            let summary = (!self.json).then(|| format!("{} would be {verb}", count(jobs.len())));
+            let lines = match self.listed {
+                Some(_) => still_as_listed(all, filter, jobs.iter().zip(lines)).await?,
+                None => lines,
+            };
+            let summary = (!self.json).then(|| format!("{} would be {verb}", count(lines.len())));
             return crate::write_out(lines.into_iter().chain(summary));
         }
         repair.check_all(&jobs)?;

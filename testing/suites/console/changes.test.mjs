@@ -123,6 +123,7 @@ for (const [jobState, { stages, moveOn, hasMoved }] of Object.entries(GROUPS)) {
 
       const skipped = moved.length + restarted.length;
       if (way === 'page') await confirmation(page).click();
+      else assert.match(await runIn('dash', `${await shownCommand(dialogOf(page))} --dry-run`), new RegExp(`^${keys.length - skipped} jobs? would be`, 'm'));
       const report = way === 'page' ? await dialogOf(page).filter({ hasNotText: /Stop|Jobs a second/ }).textContent() : await runShown(dialogOf(page));
       assert.deepEqual(keysIn(await parcelJobs(name)), [...moved, ...restarted, ...arrived].sort());
       assert.match(report, new RegExp(`ed ${keys.length - skipped} .*eft ${skipped} alone`));

@@ -26,6 +26,14 @@ use('a prefix is found in the seventh kind', settings.reader, async (page) => {
   assert.ok(kinds.indexOf('zone') > 6, kinds.join());
 });
 
+use('a key is found in a kind that no route names', settings.reader, async (page) => {
+  writeFileSync(`${settings.folder}/unrouted.jsonl`, `${JSON.stringify({ kind: 'stock', key: 'green-tea', text: '1' })}\n`);
+  await state('import', 'unrouted.jsonl');
+  // The page samples the first keys of the store, and other tests have filled it.
+  await page.route(/api\/keys(\?cursor=)?\??$/, (route) => route.fulfill({ json: { items: [{ kind: 'stock', key: 'coffee' }], next: null, share: 1 } }));
+  assert.match(await textOf(page, 'entities', { prefix: 'green' }, '#results'), /green-tea/);
+});
+
 use('a key that has only a blocked inbox is found', settings.writer, async (page) => {
   await post('post', 'sender', ['Blocking', 'ghost-1', 'a lost letter']);
   await until('the blocked inbox', async () => (await state('messages')).includes('ghost-1'));
@@ -166,6 +174,9 @@ use("after an error, a limit's dialog keeps its fields, and sends what they show
   assert.deepEqual([await dialog.getByLabel('At once').inputValue(), await dialog.getByLabel('Rate').inputValue()], ['3', 'often']);
   await dialog.getByLabel('At once').fill('');
   await dialog.getByLabel('Rate').fill('70/1m');
+  // If the error stayed until the field lost the focus, the buttons would move during a click.
+  await sees(page, 'dialog .command', '--rate 70/1m');
+  assert.equal(await dialog.locator('.failure').count(), 0);
   await press(dialog, 'Change');
   await sees(page, '#limits', '10 at once, 5 for each key, 70 in 1 min');
 });

@@ -24,14 +24,14 @@ export function refreshAfterChange() {
 /**
  * Opens the dialog. `isOpen` of the result tells whether it still shows this change.
  * Its `draw` takes the `body`, the `command` or `null`, an `error`, and while the change can be made its `label` and `confirm`.
- * `confirm` and `onchange` get the values of the fields. While there is a `stop`, the button and Escape call that, and the dialog stays.
+ * `confirm` and `oninput` get the values of the fields. While there is a `stop`, the button and Escape call that, and the dialog stays.
  */
 export function openDialog(title, isDestructive) {
   const own = ++opened;
   const isOpen = () => dialog.open && own === opened;
   dialog.replaceChildren();
   dialog.showModal();
-  const draw = ({ body, command, error, label, confirm, stop, onchange }) => {
+  const draw = ({ body, command, error, label, confirm, stop, oninput }) => {
     if (!isOpen()) return;
     const canConfirm = confirm && mayChange();
     const onsubmit = (event) => {
@@ -46,7 +46,7 @@ export function openDialog(title, isDestructive) {
     const leave = stop ? button('Stop', stop) : button(canConfirm ? 'Back' : 'Close', () => dialog.close());
     const form = h(
       'form',
-      { onsubmit, onchange: (event) => onchange?.(valuesOf(event)) },
+      { onsubmit, oninput: (event) => oninput?.(valuesOf(event)) },
       h('h2', { id: 'dialog-title' }, title),
       h('div.body', { 'aria-live': 'polite' }, body, error && h('p.failure', sentence(error.message))),
       h('div', command !== null && [introduction, commandLine(command)]),
@@ -67,14 +67,14 @@ export async function ask({ title, effect, label, isDestructive, subject, fields
   let [values, shown] = [{}, subject && h('p.loading', 'Loading…')];
   // The fields stay in place throughout, and so keep what was typed.
   const show = (further, status) => draw({ body: [shown && h('div', shown.cloneNode(true)), h('p', effect), fields?.(), status], command: command(values), label, ...further });
-  const onchange = (changed) => {
+  const oninput = (changed) => {
     values = changed;
-    show({ confirm, onchange });
+    show({ confirm, oninput });
   };
   async function confirm(submitted) {
     values = submitted;
     show({}, h('p.loading', 'Working…'));
-    await post(...request(values)).then(close, (error) => show({ error, ...(fields && { confirm, onchange }) }));
+    await post(...request(values)).then(close, (error) => show({ error, ...(fields && { confirm, oninput }) }));
     refreshAfterChange();
   }
   if (subject) show({});
@@ -83,7 +83,7 @@ export async function ask({ title, effect, label, isDestructive, subject, fields
   } catch (error) {
     return draw({ command: null, error });
   }
-  show({ confirm, onchange });
+  show({ confirm, oninput });
 }
 
 /** A button that asks about a change. */

@@ -1,6 +1,6 @@
 // Builds and updates elements. Strings become text nodes, never markup.
 
-const HANDLERS = ['onclick', 'onsubmit', 'onchange'];
+const HANDLERS = ['onclick', 'onsubmit', 'oninput'];
 
 const flatten = (children) => children.flat(Infinity).filter((child) => child || child === 0);
 

@@ -99,7 +99,7 @@ async function repairAll(how, filter) {
     rate = values.rate;
     const rateField = field('Jobs a second', input('rate', DEFAULT_RATE, { type: 'number', min: 1, max: 10_000, required: true }));
     const body = [preview(plan), h('p', how.effect, ' A job that has moved on by then is left alone.'), rateField];
-    show(body, { label: `${how.label} ${count(plan.count, 'job')}`, confirm, onchange: question });
+    show(body, { label: `${how.label} ${count(plan.count, 'job')}`, confirm, oninput: question });
   };
   return question({ rate });
 }

@@ -55,6 +55,7 @@ function byIndex({ kind, index, term, match }, indexes) {
     h('div', items.length > 0 && table(['Key', 'Term', 'Value'], items.map((item) => [entityLink(item), termText(item.term), preview(item)]))),
     h('div', unknown ? loaded(unknown, () => []) : items.length === 0 && !sources.some((source) => source.data.next) && none()),
     h('div', sources.map((source) => readMore(source, `These are the first ${number(items.length)}.`))),
+    h('div', match === 'prefix' && /^-?\d/.test(term) && note('A term that is a number has no prefix, so it matches only as a whole.')),
     (fruitful.length > 0 ? fruitful : ways).map(command),
   ];
 }
@@ -100,13 +101,13 @@ function readKinds(kinds, prefix) {
 /** A search by prefix reads all shards for each kind. So without a kind, it runs only if no key is exactly this one. */
 function byPrefix(kind, prefix, kinds) {
   const exact = read('api/key', { kind, key: prefix });
-  const lists = kind ? [readKeys(kind, prefix)] : isEmpty(exact) ? readKinds(kinds.data ?? [], prefix) : [];
-  const none = kind ? 'No key of this kind begins with this.' : `No key of these kinds begins with this: ${kinds.data?.map(oneLine).join(', ')}.`;
+  const lists = kind ? [readKeys(kind, prefix)] : isEmpty(exact) ? readKinds(kinds.names, prefix) : [];
+  const none = kind ? 'No key of this kind begins with this.' : `No key of these kinds begins with this: ${kinds.names.map(oneLine).join(', ')}.`;
   const inboxes = [exact, ...lists].every(isEmpty) ? readInboxes() : undefined;
   const fruitful = lists.filter((source) => kind || source.data?.items.length > 0);
   const commands = [...fruitful.map((source) => stateCommand('find', [source.parameters.kind], { prefix })), ...(kind ? [] : (exact.data?.items ?? [])).map(commandFor)];
   return [
-    keyTable([exact, ...(kind || kinds.data ? [] : [kinds]), ...lists], { kind, prefix, none, inboxes }),
+    keyTable([exact, ...(kind ? [] : kinds.unread), ...lists], { kind, prefix, none, inboxes }),
     !kind && exact.data?.items.length > 0 && note('Choose a kind to find all its keys that begin with this.'),
     commands.map(commandLine),
   ];
@@ -121,9 +122,17 @@ function results(parameters, kinds, indexes) {
   return [keyTable([keys], { kind, none: 'There are no entities yet.', inboxes }), commandLine(stateCommand('list', kind ? [kind] : []))];
 }
 
+/** A proxy knows only the kinds of its routes. The first keys of the store show the others. */
+function knownKinds({ kind }, declared) {
+  const stored = kind ? undefined : readKeys();
+  const names = new Set([...(declared.data ?? []), ...(stored?.data?.items ?? []).map((item) => item.kind)]);
+  return { names: [...names].sort(), unread: [declared, stored].filter((source) => source && !source.data) };
+}
+
 export function entities(parameters) {
-  const [kinds, indexes] = ['api/kinds', 'api/indexes'].map((path) => read(path, {}, { intervalMs: 60_000 }));
+  const [declared, indexes] = ['api/kinds', 'api/indexes'].map((path) => read(path, {}, { intervalMs: 60_000 }));
+  const kinds = knownKinds(parameters, declared);
   const named = indexes.data?.filter((index) => index.name !== null && index.state !== 'dropping') ?? [];
-  const content = [keyForm(parameters, kinds.data ?? []), h('div', named.length > 0 && indexForm(parameters, named)), h('div', { id: 'results' }, results(parameters, kinds, indexes))];
+  const content = [keyForm(parameters, kinds.names), h('div', named.length > 0 && indexForm(parameters, named)), h('div', { id: 'results' }, results(parameters, kinds, indexes))];
   return { title: 'Entities', content };
 }

@@ -56,7 +56,8 @@ function jobTable(jobs) {
 
 function rowsOf({ id, jobs }, parameters) {
   const sorted = jobs.toSorted((a, b) => (a.failed_ms ?? 0) - (b.failed_ms ?? 0) || keyText(a).localeCompare(keyText(b), 'en', { numeric: true }));
-  const page = parameters.group === id ? Number(parameters.page) || 0 : undefined;
+  // The group may have shrunk since the page was turned.
+  const page = parameters.group === id ? Math.min(Number(parameters.page) || 0, Math.ceil(jobs.length / ROWS_PER_PAGE) - 1) : undefined;
   const [first, length] = page === undefined ? [0, ROWS_PER_GROUP] : [page * ROWS_PER_PAGE, ROWS_PER_PAGE];
   const url = (to) => href('jobs', { ...parameters, group: id, page: to });
   const next = first + length < jobs.length && url((page ?? -1) + 1);
