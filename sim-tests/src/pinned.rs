@@ -323,6 +323,8 @@ impl Pin {
             Simulator::Stack(transport) => {
                 let plan = Plan {
                     transport,
+                    // No pinned situation lies in that last part.
+                    ends_sick: false,
                     ..Plan::swarm(self.seed)
                 };
                 stack::run(&plan)
