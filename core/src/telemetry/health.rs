@@ -91,9 +91,15 @@ impl NodeStatus {
         }
         let owned: usize = self.members.iter().map(|member| member.shards).sum();
         let shards = self.shards as usize;
-        match owned == shards && shards > 0 {
-            true => Ok(()),
-            false => Err(format!("{owned} of {shards} shards have an owner")),
+        if owned != shards || shards == 0 {
+            return Err(format!("{owned} of {shards} shards have an owner"));
+        }
+        // A node that returns from a cut hears the leader before it has the entries that it has missed.
+        match self.state {
+            NodeState::Resharding => {
+                Err("the node has no lease, so its view may be outdated".to_owned())
+            }
+            _ => Ok(()),
         }
     }
 
