@@ -262,7 +262,7 @@ fn w19_a_step_that_is_dropped_at_any_moment_frees_its_place() {
     on_both_stores(async |world| {
         for (is_race, hangs) in [(true, true), (true, false), (false, true), (false, false)] {
             let mut outcomes = BTreeSet::new();
-            for timeout in [0, 1, 2, 3, 5, 8, 13, 21, 34, 55, 89].map(Duration::from_millis) {
+            for timeout in [0, 1, 2, 3, 5, 8, 13, 21, 34, 55, 89, 144].map(Duration::from_millis) {
                 holder(move |job| async move {
                     let action = |_| async move {
                         effect("begun");
