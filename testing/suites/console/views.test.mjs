@@ -28,7 +28,7 @@ use('a prefix is found in the seventh kind', settings.reader, async (page) => {
 
 use('a key is found in a kind that no route names', settings.reader, async (page) => {
   writeFileSync(`${settings.folder}/unrouted.jsonl`, `${JSON.stringify({ kind: 'stock', key: 'green-tea', text: '1' })}\n`);
-  await state('import', 'unrouted.jsonl');
+  await state('import', 'unrouted.jsonl', '--allow-unknown');
   // The page samples the first keys of the store, and other tests have filled it.
   await page.route(/api\/keys(\?cursor=)?\??$/, (route) => route.fulfill({ json: { items: [{ kind: 'stock', key: 'coffee' }], next: null, share: 1 } }));
   assert.match(await textOf(page, 'entities', { prefix: 'green' }, '#results'), /green-tea/);
