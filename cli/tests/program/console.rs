@@ -148,6 +148,11 @@ fn the_console_shows_a_killed_node_and_shards_on_their_way() {
         page.until("document.querySelector('#squares').dataset.flying === '0'")
             .await;
         page.picture("dark").await;
+        // The figures come from a call, which may fail while nodes are killed. The page then says that they are out of date.
+        page.errors.retain(|error| {
+            let has = |field: &str, text| error["entry"][field].to_string().contains(text);
+            !(has("url", "/console/top") && has("text", "status of 503"))
+        });
         assert!(page.errors.is_empty(), "{:#?}", page.errors);
     });
 }
