@@ -515,6 +515,12 @@ funk::declare_mutants! {
     ReplayedCallRepeats = "replayed-call-repeats",
     /// A job begins a new step or wait although it has not reached its last stored step (rule W26).
     RenamedStepRunsAgain = "renamed-step-runs-again",
+    /// A new step begins while other branches have yet to reach their stored steps (rule W31).
+    EarlyStepRuns = "early-step-runs",
+    /// A job goes on although it has made another number of changes before its position (rule W32).
+    MovedChangeUnnoticed = "moved-change-unnoticed",
+    /// A replay makes a call that no earlier attempt has made (rule W32).
+    NewCallUnnoticed = "new-call-unnoticed",
     /// A new version lets a new wait take the events of later rounds (rule W26).
     NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).

@@ -19,6 +19,8 @@ use super::trace::{self, Trace};
 const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
 /// The step has lost its race, and nothing of it is stored.
 pub(super) const LOST: Reply = Reply::Status(StatusCode::PARTIAL_CONTENT, String::new());
+/// The program must ask again in a moment, and let its other branches run meanwhile (rule W31).
+const EARLY: Reply = Reply::Status(StatusCode::MULTI_STATUS, String::new());
 /// The program must respond at once.
 const SUSPENDED: Reply = Reply::Status(StatusCode::ACCEPTED, String::new());
 
@@ -132,6 +134,7 @@ impl Step {
                     }
                     blob::Step::Pending => PENDING,
                     blob::Step::Lost => LOST,
+                    blob::Step::Early => EARLY,
                 };
                 return Ok((reply, turn));
             }
@@ -177,6 +180,7 @@ impl Step {
                         Reply::Json(json!({"type": "step", "name": name}).to_string())
                     }
                     Waited::TimedOut => Reply::Done,
+                    Waited::Early => EARLY,
                     Waited::Pending if is_polled => PENDING,
                     Waited::Pending => blob.begin_waiting(job).await.map(|()| SUSPENDED)?,
                 };

@@ -1,5 +1,5 @@
 // One attempt of a job: its steps and waits, which may run at once, and how it ends (docs/building/steps.md).
-import { setImmediate as nextTurn } from 'node:timers/promises';
+import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
 import { Due, WAIT } from './due.js';
 import { FunkError, isStopped } from './error.js';
@@ -15,7 +15,9 @@ import type { Transaction } from './transaction.js';
 import { enclosingTry, raceIsOver, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
 import { Turns, type Order } from './turns.js';
 
-const [STORED, BEGUN, FAILED, PENDING] = [200, 201, 203, 205];
+const [STORED, BEGUN, FAILED, PENDING, EARLY] = [200, 201, 203, 205, 207];
+/** An early step or wait asks again after this time. It is not pending, because the other branches must catch up meanwhile (rule W31). */
+const EARLY_MS = 100;
 /** The reply to a result that permits the next step. */
 const PERMITTED = 200;
 /** The proxy keeps no more of a reason. */
@@ -367,6 +369,7 @@ export class Attempt {
       const outcome = await (plan.isUpdate ? this.#asUpdate(runTry) : runTry());
       if (outcome === 'lost') throw raceIsOver();
       if (outcome === 'pending') await this.#idle(plan.name, caller, cancel);
+      if (outcome === 'early') await sleep(EARLY_MS);
       if (typeof outcome === 'string') continue;
       if ('result' in outcome) return outcome.result;
       this.#raised.delete(plan.name);
@@ -390,7 +393,7 @@ export class Attempt {
   }
 
   /** Asks the proxy for a step's outcome, and runs its action if it has none. */
-  async #runTry<R>(plan: StepPlan<R>, call: Call): Promise<{ result: R } | Raised | 'pending' | 'retried' | 'lost'> {
+  async #runTry<R>(plan: StepPlan<R>, call: Call): Promise<{ result: R } | Raised | 'pending' | 'early' | 'retried' | 'lost'> {
     const { session, setup } = this;
     const { name, limit, race } = plan;
     const { caller, cancel, order, update, isFirst } = call;
@@ -400,6 +403,7 @@ export class Attempt {
     const begun = await (this.#beginWithPermit(plan, order) ?? this.#send(begin, cancel, update));
     order.turn = begun.turn;
     if (begun.status === PENDING) return 'pending';
+    if (begun.status === EARLY) return 'early';
     if (begun.status === LOST) return 'lost';
     if (begun.status === STORED) return { result: await this.decodeResult(name, bodyOf(begun), plan) };
     if (begun.status === FAILED) return { error: await this.decode(bodyOf(begun), { decode: loadError }) };
@@ -500,8 +504,9 @@ export class Attempt {
     try {
       this.#due.forget(WAIT);
       reply ??= await this.#send(() => session[this.#holdsChanges(caller) ? 'askAgain' : 'wait'](this.#transactionOf(caller), path, body), cancel);
-      for (let isDecided; reply.status === PENDING; ) {
-        await this.#idle(WAIT, caller, cancel, (isDecided ??= start?.()));
+      for (let isDecided; reply.status === PENDING || reply.status === EARLY; ) {
+        await (reply.status === EARLY ? sleep(EARLY_MS) : this.#idle(WAIT, caller, cancel, (isDecided ??= start?.())));
+        if (this.#failure) throw ENDED;
         this.#due.forget(WAIT);
         reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);
       }

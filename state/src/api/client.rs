@@ -285,9 +285,12 @@ impl<M> Ask<M> {
         self
     }
 
-    /// Gives it a cause, unless its task has one.
-    pub(super) fn or_caused_by(mut self, cause: Option<Arc<Cause>>) -> Self {
-        self.0.cause = self.0.cause.or(cause);
+    /// Gives it a cause, unless its task has one. An error becomes that of the call.
+    pub(super) fn or_caused_by(mut self, cause: Result<Option<Arc<Cause>>, Error>) -> Self {
+        match cause {
+            Ok(cause) => self.0.cause = self.0.cause.or(cause),
+            Err(error) => self.0.message = Err(error),
+        }
         self
     }
 

@@ -50,6 +50,32 @@ pub(crate) struct Position {
     pub(crate) is_in_doubt: bool,
     /// The number of rows with a [`Segment`].
     pub(crate) records: u32,
+    #[serde(skip_serializing_if = "Branches::is_empty")]
+    pub(crate) branches: Branches,
+    /// What has preceded the point. `None` once the job has had branches or errors, with which that can differ between attempts.
+    pub(crate) counts: Option<Counts>,
+}
+
+/// Some of the steps and waits that have run in parallel (rule W31).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Branches {
+    /// In the order of their calls.
+    pub(crate) names: Vec<String>,
+    /// How many of them were called before the position's point.
+    pub(crate) passed: usize,
+}
+
+impl Branches {
+    fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+}
+
+/// What a job's own code has done outside its steps (rule W32).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Counts {
+    pub(crate) writes: u32,
+    pub(crate) calls: u32,
 }
 
 /// The reads that have preceded one step, wait or explicit commit. Stored by position.

@@ -52,7 +52,8 @@ class Effects:
             calls = (call for call in attempt.calls if call.at > event["at"] and not call.operation.get("unawaited"))
             has_gone_on = any(each.step["op"] == "step" for call in calls for each in call.tries)
             # A job that is beyond the place of a new effect does not go back for it.
-            if (is_done or has_ended or has_gone_on) and "only" not in operation:
+            # One that a release has moved must not be lost, unless the job stops.
+            if (has_ended or has_gone_on) if "edit" in operation else (is_done or has_ended or has_gone_on) and "only" not in operation:
                 yield event
 
     def missing_credits(self) -> list[Effect]:
@@ -95,10 +96,16 @@ class Effects:
         pairs = (pair for other in older for pair in pairwise((call.name, call.use) for call in other.calls))
         return {call for previous, call in pairs if previous in unreached} - stored
 
+    def _moved(self, attempt: Attempt) -> set[str]:
+        """The attempt's effects that the other release has in another place."""
+        return {event["operation"]["name"] for event in attempt.events if event["type"] == "effect" and "edit" in event["operation"]}
+
     def _may_stop_at_an_edit(self, attempt: Attempt) -> bool:
         """W26: whether the attempt has come to something new or to its end, before an operation that the other release has called."""
         older = [other for other in self.history.predecessors(attempt) if other.release != attempt.release]
         others = [call for other in older for call in other.calls]
+        if self._moved(attempt) != {name for other in older for name in self._moved(other)} and others:
+            return True
         if not (unreached := self._unreached(attempt)):
             return False
         known = {(call.name, call.use) for call in others} - self._unstored(older, unreached)

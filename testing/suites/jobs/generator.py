@@ -147,13 +147,30 @@ class Generator:
         label = self.name("d")
         return [first | {"only": 1, "edit": label}, second | {"only": 2, "edit": label}]
 
+    def renamed(self, step: Json) -> Block:
+        return self.edited(step, step | {"name": f"{step['name']}-renamed"})
+
+    def renamed_among_branches(self) -> Block:
+        """Renames a step in or after parallel branches. W26 does not check such a job after an error, so no step fails."""
+        blocks = [[{"op": "step", "name": self.name("s"), "tries": [self.random.choice(("return", "delay return"))]}] for _ in range(5)]
+        edited = self.random.choice(blocks)
+        edited[:] = self.renamed(edited[0])
+        first, second, third, fourth, last = blocks
+        return [{"op": "parallel", "branches": [first + second, third, fourth]}, *last, {"op": "step", "name": self.name("s"), "tries": ["hold return"]}]
+
     def edit(self) -> Block:
         """Operations that release 2 changes, and a wait in which the job can meet that release."""
         block: Block = []
-        sort, is_reversed = self.pick({"rename": 3 * self.is_unversioned, "event": 2, "wait": 1}), self.chance(0.3)
+        weights = {"rename": 3, "branches": 6 * (not self.has_effects), "move": 4 * self.has_effects} if self.is_unversioned else {}
+        sort, is_reversed = self.pick(weights | {"event": 2, "wait": 1}), self.chance(0.3)
         if sort == "rename":
-            step = self.step(failing=0.1)
-            block += self.edited(step, step | {"name": f"{step['name']}-renamed"})
+            block += self.renamed(self.step(failing=0.1))
+        if sort == "branches":
+            return self.renamed_among_branches()
+        if sort == "move":
+            effect = {"op": "effect", "name": self.name("e"), "how": self.random.choice(("write", "send", "commit"))}
+            before, after = self.edited(effect, effect)[:: -1 if is_reversed else 1]
+            return [before, {"op": "wait", "name": EDITED_SIGNAL}, {"op": "event", "name": self.random.choice(EVENTS)}, after]
         for _ in range({"rename": 0, "event": self.random.randint(2, 3), "wait": 1}[sort]):
             source, name = ("events", EDITED_EVENT) if sort == "event" else ("signals", EDITED_SIGNAL)
             waits: Block = [{"op": sort, "name": name}, {"op": "race", "name": self.name("r"), "signals": [], "events": [], "steps": [], source: [name]}]
@@ -191,7 +208,7 @@ class Generator:
         weights = {"step": 6, "update": 1.5, "give_up": 0.3}
         # Branches share the job's one transaction, so they change the entity only in steps (W23).
         weights |= {} if self.is_in_branch else {"effect": 4 * self.has_effects}
-        # W26 does not check a job that has branches.
+        # W26 does not check a job that has both branches and errors.
         may_branch = not (self.is_unversioned or (self.may_edit and self.has_effects))
         weights |= {"sleep": 1.5, "wait": 2, "event": 2.5, "race": 3} if may_wait else {}
         weights |= {"catch": 2.5, "parallel": 2.5 * may_branch} if depth else {}
@@ -299,8 +316,11 @@ class Generator:
         has_edit = self.may_edit and not self.released.owner and self.chance(0.8 if self.is_unversioned else 0.3)
         if has_edit:
             # Near the beginning, so that most jobs reach it.
-            position = self.random.randint(0, 1) * ("only" not in scenario["job"][0])
-            scenario["job"][position:position] = self.edit()
+            edit = self.edit()
+            # W26 counts changes, and checks branches, only until the job has got an error.
+            is_first = "only" in scenario["job"][0] or edit[0]["op"] in ("parallel", "effect")
+            position = 0 if is_first else self.random.randint(0, 1)
+            scenario["job"][position:position] = edit
         if not self.released.owner and self.chance(0.15):
             scenario["expires"] = True
         if KINDS[scenario["kind"]].handles_failures:
@@ -319,8 +339,12 @@ class Generator:
         if has_edit:
             feed = {"do": [f"event {EDITED_EVENT}", f"signal {EDITED_SIGNAL}"]}
             before, deploy = before // 2, [*[feed] * self.random.randint(1, 2), *deploy, feed, {"do": [f"event {name}" for name in EVENTS]}]
+            if edit[0]["op"] == "parallel":
+                before, deploy = 0, [{"do": DEPLOY, "when": "hold"}]
         orders[before:before] = deploy
-        self.add_limits(scenario["job"] + scenario.get("failed", []))
+        # A try under a limit is held only briefly, so its job would not meet the release there.
+        unlimited = len(edit) if has_edit and edit[0]["op"] == "parallel" else 0
+        self.add_limits(scenario["job"][unlimited:] + scenario.get("failed", []))
         return scenario | {"world": [{"do": ["start"]}, *orders]}
 
 

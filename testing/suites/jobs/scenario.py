@@ -13,7 +13,7 @@
   catches    the deliberate faults that a pinned scenario shows, each with the rule of the model that it breaks
 
 Each operation has `op`. With `only`, it exists in only that release of the program, 1 or 2.
-Two operations with the same `edit` stand for each other in the two releases: a step and its new name, or two kinds of wait.
+Two operations with the same `edit` stand for each other in the two releases: a step and its new name, two kinds of wait, or two places of an effect.
 
   step       `name`, `tries`, and the options `attempts`, `timeout`, `migrate` and `retry`: the number of the try from which the program stops retrying.
              It may also have a `limit`, which is a name in LIMITS, and a `key` for that.

@@ -29,6 +29,8 @@ pub(super) fn add_effect(effects: &mut Effects, operation: &Operation) {
         other => hash(format!("{other:?}")),
     };
     effects.changes = effects.changes.saturating_add(1);
+    let is_write = !matches!(operation, Operation::Change(Change::Terms(..)));
+    effects.writes = effects.writes.saturating_add(is_write.into());
     effects.fingerprint = hash((effects.fingerprint, own));
 }
 

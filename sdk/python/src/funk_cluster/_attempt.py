@@ -30,7 +30,7 @@ from ._wire import EXCUSED, MAX_NAME_BYTES, FunkError, Steps, T, body_of, named,
 Reply = dict[str, Any]
 Action = Callable[[str], Any]
 
-NOT_STORED, WAITING, FAILED, TIMED_OUT, PENDING = 201, 202, 203, 204, 205
+NOT_STORED, WAITING, FAILED, TIMED_OUT, PENDING, EARLY = 201, 202, 203, 204, 205, 207
 MAX_RESULT_BYTES = 512 << 10
 # In seconds: how often a pending operation checks what nothing reports.
 POLL_INTERVAL = 0.1
@@ -292,8 +292,12 @@ class Attempt:
                 self._steps.add(name)
             outcome = None
             try:
-                async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
-                    outcome = await self._outcome(call, path, action, model, options, permit)
+                while True:
+                    async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
+                        outcome = await self._outcome(call, path, action, model, options, permit)
+                    if outcome is not None:
+                        break
+                    await self._await_other_branches()
                 await self._deliver(call, is_error=isinstance(outcome, Exception))
                 if isinstance(outcome, CutOff):
                     await pause(CUT_OFF_TIME, call.lost)
@@ -314,6 +318,12 @@ class Attempt:
                 raise
             finally:
                 self._steps.remove(name)
+
+    async def _await_other_branches(self) -> None:
+        """An early step or wait is not pending, because the attempt must go on until the other branches have caught up (rule W31)."""
+        await pause(POLL_INTERVAL)
+        if self.error:
+            raise Suspended
 
     @property
     def forks(self) -> Forks:
@@ -361,8 +371,8 @@ class Attempt:
         is_plain = options is NO_OPTIONS and nested_operations.get() is None and len(name) <= MAX_NAME_BYTES
         return is_plain and self._branches.is_alone and self._session.is_settled and not self._raised and self._replay.is_new(name)
 
-    async def _outcome(self, call: Operation, path: str, action: Action, model: Any, options: Options, permit: Permit | None) -> bytes | Exception:
-        """Tries the step until it has a result, or an error that the job gets."""
+    async def _outcome(self, call: Operation, path: str, action: Action, model: Any, options: Options, permit: Permit | None) -> bytes | Exception | None:
+        """Tries the step until it has a result, or an error that the job gets. None means that it is early."""
         session, name = self._session, call.name
         begin = path + query({"errors": "true", "tries": "true", "race": call.race and call.race.name, "seen": call.seen}) + (options.limit._query() if options.limit else "")
         async with self._branches.turn():
@@ -373,6 +383,8 @@ class Attempt:
                 reply = {"status": NOT_STORED, "text": f"{permit.step_id(name)} 1"}
             else:
                 reply = await self._commit(call, begin)
+        if reply["status"] == EARLY:
+            return None
         while _unless_lost(reply)["status"] in (PENDING, NOT_STORED):
             self._check_wanted(call.lost)
             if reply["status"] == PENDING:
@@ -524,8 +536,10 @@ class Attempt:
             if session.current.has_callbacks:
                 await self._commit(call, "/commit")
             is_due = None
-            while (reply := await self._commit(call, path, body, is_repeated=is_due is not None))["status"] == PENDING:
-                await self._idle(WAIT, is_due := is_due or start())
+            reply = await self._commit(call, path, body)
+            while reply["status"] in (PENDING, EARLY):
+                await (self._await_other_branches() if reply["status"] == EARLY else self._idle(WAIT, is_due := is_due or start()))
+                reply = await self._commit(call, path, body, is_repeated=True)
         except (asyncio.CancelledError, FunkError):
             # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
             self._replay.stop()

@@ -16,6 +16,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::panic::Location;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use funk::internal::lock;
@@ -45,6 +46,8 @@ use errors::ErrorTypes;
 
 /// The version of signals, and of the results of jobs. The result of a step has the version of its job.
 pub(super) const VERSION: u32 = 1;
+/// How soon an early step or wait asks again (rule W31).
+const EARLY_INTERVAL: Duration = Duration::from_millis(100);
 
 fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
     from_json::<R, _>(stored, Versions::only(VERSION), json::decode_plain)
@@ -207,6 +210,9 @@ impl<T: EntityState> Job<T> {
     /// It takes effect once, as [`Entity::ask`] does, also outside a [step](Self::step). So each attempt must send the same message.
     pub fn ask<M: Message>(&self, key: impl Into<Bytes>, message: M) -> Ask<M> {
         let ask = EntityClient::of_shell(&self.run.shell).ask(key, message);
+        if is_in_step() {
+            return ask;
+        }
         ask.or_caused_by(self.run.attempt.cause_of_own_call())
     }
 
@@ -342,6 +348,7 @@ impl Run {
         };
         let effects = Effects {
             changes: 1,
+            writes: 1,
             fingerprint: xxh3_64(location.to_string().as_bytes()),
         };
         let mut steps = draft.steps(&self.shell.records);
@@ -362,6 +369,11 @@ impl Run {
             Err(error) => self.attempt.excuse(error),
         };
         self.branches.abort(error.to_string()).await
+    }
+
+    /// Rule W31: lets the other branches run before an early step or wait asks again.
+    async fn await_other_branches(&self) {
+        self.shell.node.environment().sleep(EARLY_INTERVAL).await;
     }
 
     async fn open(&self) -> Transaction {

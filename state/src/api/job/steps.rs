@@ -169,34 +169,42 @@ impl<T: EntityState> Job<T> {
         }
         let _open = run.open_step(name).await?;
         let (mut failure, mut turn) = (None, run.claim(None));
-        let (own_error, own_turn) = (&mut failure, &mut turn);
-        let is_nested = origin.caller == Caller::Try;
-        let updated = self.transact(Some(name), move |mut entity| async move {
-            let mut steps = entity.steps();
-            steps
-                .reach_step(&run.attempt, name, origin.caller, is_nested, Effects::NONE)
-                .await?;
-            let (step, number) = steps.begin_step(&run.attempt, name, origin, None).await?;
-            *own_turn = run.claim(number);
-            match step {
-                Step::Done(stored) => {
-                    return Ok(Update::Stored(run.decode_result(
-                        &stored,
-                        None,
-                        json::decode_entry,
-                    )?));
+        let (is_nested, mut change) = (origin.caller == Caller::Try, Some(change));
+        let updated = loop {
+            let (own_error, own_turn, change) = (&mut failure, &mut turn, &mut change);
+            let updated = self.transact(Some(name), move |mut entity| async move {
+                let mut steps = entity.steps();
+                steps
+                    .reach_step(&run.attempt, name, origin.caller, is_nested, Effects::NONE)
+                    .await?;
+                let (step, number) = steps.begin_step(&run.attempt, name, origin, None).await?;
+                *own_turn = run.claim(number);
+                match step {
+                    Step::Done(stored) => {
+                        return Ok(Some(Update::Stored(run.decode_result(
+                            &stored,
+                            None,
+                            json::decode_entry,
+                        )?)));
+                    }
+                    Step::Failed(error) => return Ok(Some(Update::Failed(error))),
+                    Step::Early => return Ok(None),
+                    Step::New(..) | Step::Pending | Step::Lost => {}
                 }
-                Step::Failed(error) => return Ok(Update::Failed(error)),
-                Step::New(..) | Step::Pending | Step::Lost => {}
+                let change = change.take().expect("only an early step asks again");
+                let result =
+                    change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
+                let stored = run.encode(name, &result, run.version)?;
+                let mut steps = entity.steps();
+                *own_turn = run.claim(steps.finish_step(&run.attempt, name, stored).await?);
+                Ok(Some(Update::New(result)))
+            });
+            let Updated(updated) = run.or_abort(updated.await).await;
+            match updated.transpose() {
+                Some(updated) => break updated,
+                None => run.await_other_branches().await,
             }
-            let result =
-                change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
-            let stored = run.encode(name, &result, run.version)?;
-            let mut steps = entity.steps();
-            *own_turn = run.claim(steps.finish_step(&run.attempt, name, stored).await?);
-            Ok(Update::New(result))
-        });
-        let Updated(updated) = run.or_abort(updated.await).await;
+        };
         if let Some(error) = failure {
             let (_, turn) = run.report(name, &error, None).await;
             turn.wait().await;
@@ -365,6 +373,10 @@ impl Run {
                 }
                 Step::Failed(error) => return Err(self.replay(name, error, turn).await),
                 Step::Lost => return pending().await,
+                Step::Early => {
+                    self.await_other_branches().await;
+                    continue;
+                }
                 Step::Pending => {
                     self.pause(Some(name)).await;
                     continue;

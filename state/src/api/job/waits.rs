@@ -228,7 +228,7 @@ impl<'a> Race<'a> {
                 return Ok(Some(Named { name, value }));
             }
             Waited::Step(name) => name,
-            Waited::TimedOut | Waited::Pending => {
+            Waited::TimedOut | Waited::Pending | Waited::Early => {
                 turn.wait().await;
                 return Ok(None);
             }
@@ -313,6 +313,10 @@ impl Run {
         let _pending = OnDrop(|| self.attempt.abandon_wait());
         let until_ms = crate::later(self.shell.node.now_ms(), timeout);
         let mut waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
+        while matches!(waited.0, Waited::Early) {
+            self.await_other_branches().await;
+            waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
+        }
         let decided = async {
             while matches!(waited.0, Waited::Pending) {
                 tokio::select! {

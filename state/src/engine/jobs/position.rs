@@ -1,4 +1,4 @@
-//! [`Tracker`]: compares an attempt with the job's stored position (rules W23 and W26).
+//! [`Tracker`]: compares an attempt with the job's stored position (rules W23, W26, W31 and W32).
 //!
 //! An attempt *replays* until it reaches that position. It gets the [`Reads`] of its predecessors, which have committed all that it does.
 
@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::branches::Landmarks;
 use super::reads::Reads;
-use crate::format::position::{Point, Position, Segment};
+use crate::format::position::{Branches, Counts, Point, Position, Segment};
 use crate::mutants::{Mutant, mutated};
 
 /// So many explicit commits before the first step or wait are recognised.
@@ -21,6 +22,8 @@ const MAX_CARRIED: usize = 16;
 pub struct Effects {
     /// The number of changes and messages.
     pub changes: u32,
+    /// The number of those that the program has asked for. An SDK adds the terms of indexes by itself.
+    pub writes: u32,
     /// Equal transactions of two attempts have the same.
     pub fingerprint: u64,
 }
@@ -30,6 +33,7 @@ impl Effects {
     /// Those of a transaction that has at most read.
     pub const NONE: Self = Self {
         changes: 0,
+        writes: 0,
         fingerprint: 0,
     };
 }
@@ -61,6 +65,9 @@ pub(crate) struct Arrival<'a> {
     pub(crate) is_ordered: bool,
     /// Whether it waits for an event, in a job that has consumed events.
     pub(crate) takes_events: bool,
+    /// Whether any step has yielded an error in this attempt. Another attempt may then take another path.
+    pub(crate) follows_error: bool,
+    pub(crate) now_ms: u64,
 }
 
 /// What becomes of a transaction of the job's own code.
@@ -101,11 +108,17 @@ pub(crate) struct Tracker {
     step_uses: BTreeMap<String, u32>,
     /// The last call of each wait.
     waits: BTreeMap<String, Point>,
+    landmarks: Landmarks,
+    counts: Counts,
+    /// Whether another attempt of the same code may have other counts.
+    is_irregular: bool,
 }
 
 impl Tracker {
-    pub(crate) fn new(position: Position, segments: Vec<Segment>) -> Self {
+    /// `failures` counts the attempts that have failed since the job's last progress.
+    pub(crate) fn new(position: Position, segments: Vec<Segment>, failures: u32) -> Self {
         Self {
+            landmarks: Landmarks::new(&position.branches, failures),
             reads: Reads::new(segments),
             is_enabled: true,
             is_behind: position.point.is_some(),
@@ -126,8 +139,44 @@ impl Tracker {
     }
 
     /// The steps and waits at which the owner must see a replay arrive.
-    pub(crate) fn landmarks(&self) -> impl Iterator<Item = &Point> {
-        self.reads.ends().chain(&self.position.point)
+    ///
+    /// Each has its name, and whether it is known to be a wait.
+    pub(crate) fn landmarks(&self) -> impl Iterator<Item = (&str, bool)> {
+        let points = self.reads.ends().chain(&self.position.point);
+        let branches = self.landmarks.unreached().map(|name| (&**name, false));
+        points.map(|it| (&*it.name, it.is_wait)).chain(branches)
+    }
+
+    /// Whether it matters what is stored of the next step or wait.
+    pub(crate) fn compares_calls(&self) -> bool {
+        self.is_replaying() || self.landmarks.lie_ahead()
+    }
+
+    /// Whether the step or wait that has just arrived must ask again in a moment (rule W31).
+    pub(crate) fn is_early(&self, name: &str) -> bool {
+        self.landmarks.is_held(name)
+    }
+
+    /// Rule W32: the job's own code calls an entity. `is_certain` is false if the call may come from a try.
+    pub(crate) fn call(&mut self, is_certain: bool) -> Result<(), Halt> {
+        if !is_certain {
+            self.is_irregular = true;
+            self.is_changed |= self.position.counts.take().is_some();
+            return Ok(());
+        }
+        self.counts.calls = self.counts.calls.saturating_add(1);
+        let is_new = |stored: Counts| self.counts.calls > stored.calls;
+        if self.stored_counts().is_some_and(is_new) && !mutated(Mutant::NewCallUnnoticed) {
+            return Err(format!("{NEW_CALL}; {KEEP_PATH}; {NO_CHANCE}"));
+        }
+        Ok(())
+    }
+
+    /// Those that this attempt must have when it reaches the position.
+    fn stored_counts(&self) -> Option<Counts> {
+        let is_same_code = self.version == self.position.version;
+        let is_comparable = self.is_behind && is_same_code && !self.is_irregular;
+        self.position.counts.filter(|_| is_comparable)
     }
 
     /// The position, if it has changed since this was last called, or if records have yet to be stored with it.
@@ -165,10 +214,25 @@ impl Tracker {
 
     /// Decides about the changes that a step or a wait would commit.
     pub(crate) fn arrive(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
-        let was_behind = self.is_behind;
+        self.is_irregular |= arrival.follows_error || arrival.is_parallel || !arrival.is_ordered;
+        self.counts.writes = self.counts.writes.saturating_add(effects.writes);
+        if self.has_new_version() {
+            self.landmarks.abandon();
+            self.is_changed |= std::mem::take(&mut self.position.branches) != Branches::default();
+        }
+        if self.comes_early(arrival) {
+            return self.hold(arrival, effects);
+        }
+        let is_landmark = self.landmarks.is_unreached(arrival.name);
+        self.landmarks.release(arrival.name);
+        let (was_behind, expected) = (self.is_behind, self.stored_counts());
         let was_parallel = self.position.is_parallel && arrival.is_ordered;
         let mut point = self.count(arrival);
-        let is_new = !self.pass(&point, arrival.found)?
+        let is_position = self.pass(&point, arrival.found)?;
+        if is_position && let Some(expected) = expected {
+            check_writes(arrival.name, expected.writes, self.counts.writes)?;
+        }
+        let is_new = !is_position
             && match arrival.found {
                 Found::Nothing => true,
                 _ if was_behind => false,
@@ -178,8 +242,11 @@ impl Tracker {
                 Found::Outcome => point.uses > 0 && point.is_wait,
                 Found::Error => false,
             };
-        if is_new && self.is_behind {
-            self.leave_path(Some(arrival))?;
+        if is_new && !is_landmark {
+            self.landmarks.abandon();
+            if self.is_behind {
+                self.leave_path(Some(arrival))?;
+            }
         }
         if is_new && !self.has_ahead(effects) {
             self.check_doubt(effects)?;
@@ -206,13 +273,42 @@ impl Tracker {
             false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
         self.carry(effects, is_repeat);
-        if !self.is_behind {
+        if !self.is_behind && !self.landmarks.lie_ahead() {
             self.move_on(arrival, point);
         }
-        Ok(match is_repeat {
-            true => Verdict::Discard,
-            false => Verdict::Commit,
-        })
+        Ok(verdict(is_repeat))
+    }
+
+    /// Rule W31: whether a new call precedes stored ones of other branches. Either those are slower now, or the code has changed.
+    fn comes_early(&self, arrival: &Arrival) -> bool {
+        let is_position = |point: &Point| point.name == arrival.name;
+        let is_new = arrival.found == Found::Nothing
+            && !self.landmarks.is_unreached(arrival.name)
+            && !self.position.point.as_ref().is_some_and(is_position);
+        let has_same_path = self.reports_version
+            && arrival.is_ordered
+            && !(arrival.follows_error || (self.is_behind && self.has_passed_name))
+            && (arrival.takes_events || !self.has_new_version());
+        let has_branches = self.position.is_parallel || arrival.is_parallel;
+        let is_ahead = (self.is_behind && has_branches) || self.landmarks.lie_ahead();
+        is_new && has_same_path && is_ahead && !mutated(Mutant::EarlyStepRuns)
+    }
+
+    /// The call must ask again. Its transaction ends all the same, so that it holds no lock meanwhile.
+    fn hold(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
+        if !self.landmarks.hold(arrival.name, arrival.now_ms) {
+            let point = self.position.point.iter().filter(|_| self.is_behind);
+            let mut missed = point.map(|it| &it.name).chain(self.landmarks.unreached());
+            return Err(format!(
+                "the job has not reached its stored step or wait {:?}, {}",
+                missed.next().map_or("", String::as_str),
+                harm(Some(arrival))
+            ));
+        }
+        let is_repeat = self.has_ahead(effects);
+        self.carry(effects, is_repeat);
+        self.has_left = true;
+        Ok(verdict(is_repeat))
     }
 
     /// A step inside a race or another step is called, or a result is read. That can end the replay, but is no new position.
@@ -234,6 +330,7 @@ impl Tracker {
         if let Some(point) = self.waits.get(wait).filter(|_| !self.is_behind).cloned() {
             self.move_to(point);
             self.is_changed |= self.position.is_parallel || self.has_changes_ahead();
+            self.is_changed |= self.position.branches.forget_passed();
             self.position.is_parallel = false;
             // New code may have removed changes.
             if !self.position.is_in_doubt {
@@ -248,6 +345,7 @@ impl Tracker {
             return Ok(Verdict::Commit);
         }
         self.commits = self.commits.saturating_add(1);
+        self.counts.writes = self.counts.writes.saturating_add(effects.writes);
         if self.position.point.is_none() {
             return Ok(self.commit_before_steps(effects.fingerprint));
         }
@@ -324,6 +422,7 @@ impl Tracker {
         let is_last_use = !call.is_wait && found != Found::Error;
         let is_reached = |point: &Point| is_same(point) && (is_last_use || call.uses >= point.uses);
         self.reads.pass(&call.name, is_reached)?;
+        self.landmarks.reach(&call.name);
         let point = self.position.point.as_ref().filter(|_| self.is_behind);
         self.has_passed_name |= point.is_some_and(is_same);
         let reached = point.filter(|point| is_reached(point));
@@ -383,9 +482,15 @@ impl Tracker {
         // Of parallel steps, the first one stays the position. A replay reaches it before the others.
         if !arrival.is_parallel || self.position.point.is_none() {
             self.move_to(point);
+        } else if arrival.is_ordered && !arrival.follows_error {
+            let (first, branches) = (&self.position.point, &mut self.position.branches);
+            for name in first.iter().map(|it| &*it.name).chain([arrival.name]) {
+                self.is_changed |= branches.add(name);
+            }
         }
         if arrival.is_parallel || !arrival.is_ordered {
             self.is_changed |= !std::mem::replace(&mut self.position.is_parallel, true);
+            self.is_changed |= self.position.counts.take().is_some();
         }
     }
 
@@ -394,7 +499,20 @@ impl Tracker {
         let is_known = self.reports_version || mutated(Mutant::UnreportedVersionStops);
         let version = if is_known { self.version } else { 0 };
         let position = &mut self.position;
+        let is_regular = position.counts.is_some() || position.point.is_none();
+        let counts = (is_regular && !self.is_irregular).then_some(self.counts);
         self.is_changed |= position.point.as_ref() != Some(&point) || position.version != version;
+        self.is_changed |= std::mem::replace(&mut position.counts, counts) != counts;
+        if position
+            .point
+            .as_ref()
+            .is_none_or(|it| it.name != point.name)
+        {
+            position.branches.passed = position.branches.names.len();
+            if !position.is_parallel {
+                position.branches = Branches::default();
+            }
+        }
         position.commits = position.commits.max(self.commits);
         (position.point, position.version) = (Some(point), version);
     }
@@ -429,6 +547,27 @@ impl Tracker {
     }
 }
 
+fn verdict(is_repeat: bool) -> Verdict {
+    match is_repeat {
+        true => Verdict::Discard,
+        false => Verdict::Commit,
+    }
+}
+
+/// Rule W32: a change that new code has moved past the position would be lost, or made twice.
+fn check_writes(position: &str, stored: u32, own: u32) -> Result<(), Halt> {
+    if own == stored || mutated(Mutant::MovedChangeUnnoticed) {
+        return Ok(());
+    }
+    Err(format!(
+        "the job has made {stored} changes and messages outside steps before {position:?}, and now makes {own}, \
+         so one could be lost or repeated; {KEEP_PATH}; {NO_CHANCE}"
+    ))
+}
+
+const NEW_CALL: &str = "the job makes more calls outside steps than it has made up to this place, so one could repeat an action";
+const KEEP_PATH: &str = "after a change of the code, restore it, or raise the job's version and keep the old path for jobs of the old version";
+const NO_CHANCE: &str = "if the job's path depends on the time, on chance or on anything outside its entity, get that in a step";
 const LOST_READS: &str = "comes before reads that the job has made under its old version, which would now get other values; use `job.version` to keep the old path for jobs of the old version";
 const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
 
@@ -449,7 +588,6 @@ fn harm(arrival: Option<&Arrival>) -> String {
         _ => "raise the job's version",
     };
     format!(
-        "and {harm}; after a change of the code, restore the old names or {version}; \
-         if the job's path depends on the time, on chance or on anything outside its entity, get that in a step"
+        "and {harm}; after a change of the code, restore the old names or {version}; {NO_CHANCE}"
     )
 }

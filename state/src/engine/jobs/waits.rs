@@ -41,7 +41,11 @@ impl PendingWait {
 
     /// Takes over what an earlier attempt has stored. Only the sources are those of the present code (rule W16).
     pub(crate) fn adopt(&mut self, stored: &Deadline) {
-        self.deadline.until_ms = crate::later(stored.until_ms, Default::default());
+        let until_ms = crate::later(stored.until_ms, Default::default());
+        // Nothing would end a sleep that has taken the place of a wait without a timeout.
+        if !(self.sources().is_empty() && until_ms == crate::later(u64::MAX, Default::default())) {
+            self.deadline.until_ms = until_ms;
+        }
         self.deadline.timed_out = stored.timed_out;
         self.deadline.winner = stored
             .winner

@@ -209,7 +209,7 @@ impl Admission {
             (Some(due), _) => Some(Cause::of_timer(&entity, due, is_upgraded)),
             (_, Some(identity)) => Cause::of_request(&entity.0, identity, is_upgraded),
             _ => match &self.job {
-                Some(job) => job.cause_of_own_call(),
+                Some(job) => job.cause_of_own_call()?,
                 None => duty.and_then(|duty| Cause::of_duty(duty, is_upgraded)),
             },
         })

@@ -136,6 +136,7 @@ impl Blob {
             Step::Failed(error) => Step::Failed(error),
             Step::Pending => Step::Pending,
             Step::Lost => Step::Lost,
+            Step::Early => Step::Early,
         };
         Ok((step, turn))
     }
@@ -223,6 +224,7 @@ impl Blob {
             Waited::Step(name) => Waited::Step(name),
             Waited::TimedOut => Waited::TimedOut,
             Waited::Pending => Waited::Pending,
+            Waited::Early => Waited::Early,
         };
         Ok((waited, turn))
     }

@@ -259,6 +259,9 @@ impl Run<'_> {
         }
         let is_half_imported =
             content.head().maps.contains_key(IMPORT_MAP) && !mutated(Mutant::HalfImportedJobRuns);
+        let job = self
+            .read()
+            .ok_or_else(|| self.scheduler.custody.unavailable())?;
         let tracker = match position {
             _ if is_half_imported || self.is_waiting() => Tracker::default(),
             // A node of the last release would continue the job, and leave its position behind.
@@ -266,13 +269,12 @@ impl Run<'_> {
             position => {
                 let position = position.unwrap_or_default();
                 let records = reader.read_records(name, &stored.records, position.records);
-                Tracker::new(position, records.await?)
+                Tracker::new(position, records.await?, job.timer.failures)
             }
         };
-        tracker.landmarks().for_each(|point| stored.withhold(point));
-        let job = self
-            .read()
-            .ok_or_else(|| self.scheduler.custody.unavailable())?;
+        for (name, is_wait) in tracker.landmarks() {
+            stored.withhold(name, is_wait);
+        }
         let attempt = Attempt {
             name: name.clone(),
             number: job.attempt(),

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::format::position::Point;
 use crate::format::steps::{STEP, error_rows, error_rows_of};
 use crate::mutants::{Mutant, mutated};
 
@@ -60,10 +59,10 @@ impl Stored {
         }
     }
 
-    pub(crate) fn withhold(&mut self, point: &Point) {
-        self.withheld.insert(point.name.clone());
-        if !point.is_wait {
-            self.withheld_steps.push(point.name.clone());
+    pub(crate) fn withhold(&mut self, name: &str, is_wait: bool) {
+        self.withheld.insert(name.to_owned());
+        if !is_wait {
+            self.withheld_steps.push(name.to_owned());
         }
     }
 

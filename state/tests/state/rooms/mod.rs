@@ -4,6 +4,7 @@ mod archive;
 mod backlogs;
 mod calls;
 mod collections;
+mod deployments;
 mod discards;
 mod failures;
 mod feed;

@@ -29,7 +29,7 @@ impl Steps<'_> {
         if attempt.read(|state| state.tracker.is_retry(name, errors)) {
             return Ok(Verdict::Commit);
         }
-        let is_replaying = attempt.read(|state| state.tracker.is_replaying());
+        let is_replaying = attempt.read(|state| state.tracker.compares_calls());
         let found = match is_replaying || effects != Effects::NONE {
             true => self.find_step(attempt, name, caller).await?,
             false => Found::Nothing,
@@ -47,6 +47,8 @@ impl Steps<'_> {
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: caller != Caller::Plain,
             takes_events: false,
+            follows_error: attempt.read(|state| !state.errors.is_empty()),
+            now_ms: attempt.node.now_ms(),
         };
         attempt.track(|tracker| tracker.arrive(&arrival, effects))
     }
@@ -65,7 +67,7 @@ impl Steps<'_> {
         if attempt.read(|state| state.wait().is_some()) {
             return Ok(Verdict::Commit);
         }
-        let is_replaying = attempt.read(|state| state.tracker.is_replaying());
+        let is_replaying = attempt.read(|state| state.tracker.compares_calls());
         let found = match is_replaying || effects != Effects::NONE {
             true => self.find_wait(attempt, &wait).await?,
             false => Found::Nothing,
@@ -82,6 +84,8 @@ impl Steps<'_> {
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: true,
             takes_events: leaves_path && awaits_event && self.has_events(job).await?,
+            follows_error: attempt.read(|state| !state.errors.is_empty()),
+            now_ms: attempt.node.now_ms(),
         };
         attempt.track(|tracker| tracker.arrive(&arrival, effects))
     }

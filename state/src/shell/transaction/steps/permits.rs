@@ -62,12 +62,16 @@ pub(crate) fn cause_of_job(
 
 impl Attempt {
     /// The cause of a call that names no step. There is none while a try runs, because the call may come from its action.
-    pub(crate) fn cause_of_own_call(&self) -> Option<Arc<Cause>> {
-        if self.read(|state| state.has_begun_tries()) {
-            return None;
+    ///
+    /// Fails if the call is new, and the attempt has yet to reach its position (rule W32).
+    pub(crate) fn cause_of_own_call(&self) -> Result<Option<Arc<Cause>>, Error> {
+        let is_own = !self.read(|state| state.has_begun_tries());
+        self.track(|tracker| tracker.call(is_own))?;
+        if !is_own {
+            return Ok(None);
         }
         self.update(|state| state.note_own_call());
-        Some(self.cause.clone())
+        Ok(Some(self.cause.clone()))
     }
 
     /// The cause of the calls of a step that has begun. Without the step's `name`, their receipts last until the job ends.

@@ -31,6 +31,8 @@ pub enum Step<T> {
     Pending,
     /// It has lost its race, and must not run.
     Lost,
+    /// Other branches have yet to reach their stored steps, so it must ask again in a moment (rule W31).
+    Early,
 }
 
 impl Steps<'_> {
@@ -51,6 +53,9 @@ impl Steps<'_> {
         self.check_usable(attempt, name)?;
         self.find_position(attempt).await?;
         self.store_position(attempt).await?;
+        if attempt.read(|state| state.tracker.is_early(name)) {
+            return Ok((Step::Early, None));
+        }
         if !attempt.update(|state| state.call_step(name, origin.receiver())) {
             self.store_notes(attempt, Some(name)).await?;
         }

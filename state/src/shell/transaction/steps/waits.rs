@@ -39,6 +39,8 @@ pub enum Waited<T> {
     TimedOut,
     /// Nothing has come yet.
     Pending,
+    /// Other branches have yet to reach their stored steps, so it must ask again in a moment (rule W31).
+    Early,
 }
 
 fn check_race(sources: &[Source]) -> Result<(), Error> {
@@ -96,6 +98,10 @@ impl Steps<'_> {
         let mut wait = pending_wait(attempt, name, &awaited, until_ms)?;
         self.apply_queued().await?;
         self.check_usable(attempt, &wait.name)?;
+        if attempt.read(|state| state.tracker.is_early(&wait.name)) {
+            self.store_position(attempt).await?;
+            return Ok((Waited::Early, None));
+        }
         match attempt.read(|state| state.wait().cloned()) {
             Some(earlier) if earlier.name != wait.name => {
                 return Err(attempt.second_wait(&earlier.name, name));
@@ -114,7 +120,7 @@ impl Steps<'_> {
                     return None;
                 }
                 Waited::Step(step) => Some(step.as_str()),
-                Waited::Received(..) | Waited::TimedOut => None,
+                Waited::Received(..) | Waited::TimedOut | Waited::Early => None,
             };
             if let Awaited::Event = awaited {
                 state.skip_events(name, state.event_count(name).saturating_add(1));
