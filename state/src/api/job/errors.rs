@@ -147,3 +147,17 @@ impl ErrorTypes {
         (self.0.iter().find(|known| known.name == name)?.load)(stored)
     }
 }
+
+/// The latest error that a step has given to the job.
+pub(super) struct Raised {
+    pub(super) step: String,
+    /// `None` if the job has cut the step off.
+    pub(super) text: Option<String>,
+    /// Tells errors with equal texts apart, such as the timeouts of parallel steps.
+    pub(super) address: usize,
+}
+
+/// Where a boxed error is. That stays the same while it is passed on or wrapped.
+pub(super) fn address_of(error: &(dyn StdError + 'static)) -> usize {
+    std::ptr::from_ref(error).addr()
+}

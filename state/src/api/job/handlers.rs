@@ -7,7 +7,7 @@ use std::sync::Arc;
 use funk::internal::lock;
 use funk::transport::BoxFuture;
 
-use super::errors::{ErrorTypes, causes, reason_to_give_up};
+use super::errors::{ErrorTypes, Raised, address_of, causes, reason_to_give_up};
 use super::{Job, Run};
 use crate::api::client::JOB_CAUSE;
 use crate::api::kind::{BoxError, EntityState};
@@ -119,13 +119,20 @@ impl Run {
         if let Some(reason) = reason_to_give_up(error) {
             self.attempt.give_up(reason);
         }
-        // A boxed error has no identity, so it is taken for the latest one of a step with the same text.
+        // The job may have rebuilt the error. It is then taken for the latest one of a step with the same text.
         let texts = Vec::from_iter(causes(error).map(|cause| shortened(&cause.to_string())));
         let is_timeout = causes(error).any(|cause| cause.is::<tokio::time::error::Elapsed>());
         let raised = lock(&self.raised);
-        let is_cause = |text: &Option<_>| text.as_ref().map_or(is_timeout, |it| texts.contains(it));
-        if let Some((step, _)) = raised.iter().rfind(|(_, text)| is_cause(text)) {
-            self.attempt.note_unhandled(step);
+        let has_text = |own: &&Raised| {
+            own.text
+                .as_ref()
+                .map_or(is_timeout, |it| texts.contains(it))
+        };
+        let is_same = |own: &&Raised| causes(error).any(|cause| address_of(cause) == own.address);
+        let mut candidates = raised.iter().filter(has_text);
+        let same = candidates.clone().rfind(is_same);
+        if let Some(own) = same.or(candidates.next_back()) {
+            self.attempt.note_unhandled(&own.step);
         }
         // Such as a row of a map that another version of the program has written.
         if error

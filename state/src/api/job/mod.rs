@@ -42,7 +42,7 @@ use crate::shell::transaction::steps::origin::{Caller, InTurn, Origin};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::types::error::Error;
 use branches::Branches;
-use errors::ErrorTypes;
+use errors::{ErrorTypes, Raised};
 
 /// The version of signals, and of the results of jobs. The result of a step has the version of its job.
 pub(super) const VERSION: u32 = 1;
@@ -102,7 +102,7 @@ struct Run {
     marks_steps: bool,
     permit: Mutex<Option<permit::Permit>>,
     /// Each step that has failed, with the text of its last error, oldest first. One that was cut off has no text.
-    raised: Mutex<Vec<(String, Option<String>)>>,
+    raised: Mutex<Vec<Raised>>,
 }
 
 impl<T> fmt::Debug for Job<T> {

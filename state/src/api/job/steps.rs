@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::branches::OnDrop;
-use super::errors::{StepTimeout, cut_off, cut_off_after, reason_to_give_up};
+use super::errors::{Raised, StepTimeout, address_of, cut_off, cut_off_after, reason_to_give_up};
 use super::options::{StepOptions, StepTry};
 use super::permit::Permit;
 use super::turns::Turn;
@@ -558,13 +558,18 @@ impl Run {
 
     /// Remembers an error, to recognise it if it ends the attempt.
     fn raise(&self, name: &str, error: BoxError) -> BoxError {
-        self.remember(name, Some(shortened(&error.to_string())));
+        self.remember(name, Some(&error));
         error
     }
 
-    fn remember(&self, name: &str, text: Option<String>) {
+    fn remember(&self, name: &str, error: Option<&BoxError>) {
+        let own = Raised {
+            step: name.to_owned(),
+            text: error.map(|error| shortened(&error.to_string())),
+            address: error.map_or(0, |error| address_of(&**error)),
+        };
         let mut raised = lock(&self.raised);
-        raised.retain(|(step, _)| step != name);
-        raised.push((name.to_owned(), text));
+        raised.retain(|other| other.step != name);
+        raised.push(own);
     }
 }
