@@ -596,8 +596,8 @@ FULL = [
     ),
     full(
         "service",
-        "`sim::check_service` finds eight planted bugs in a few seeds each; 300 seeds hold without them, and for the example of `Runner`",
-        f"""{TESTS} --count 2 --test cluster -- --ignored --nocapture --test-threads 1 invoices::planted_bugs::long_
+        "`sim::check_service` finds 18 planted bugs of three services in a few seeds each; 300 seeds hold without them, and for the example of `Runner`",
+        f"""{TESTS} --count 6 --test cluster -- --ignored --nocapture --test-threads 1 invoices::planted_bugs::long_ desk::long_ statements::long_
         {TESTS} --count 1 --test simulated -- --ignored --nocapture programs::long_""",
         load=Load.PROCESSOR, after=("build",), tests=("funk-cluster", "funk-core-tests"),
     ),

@@ -111,7 +111,7 @@
 //! | handle requests and hand-overs | [`Service`], or [`typed`] for typed messages and per-shard state |
 //! | work on a shard outside a request | [`Cluster::guard`], [`ShardGuard`] |
 //! | call the cluster from another program | [`Client`] |
-//! | keep data | [`ReplicatedState`], [`FencedDir`] |
+//! | keep data | [`typed::Replicated`] or [`ReplicatedState`], [`FencedDir`] |
 //! | read the log, or probe other endpoints | [`log`], [`LivenessChecker`] |
 //! | route HTTP or gRPC requests to the owner | the crate `funk-http` |
 //! | test with partitions and packet loss | [`transport::memory`] |
@@ -158,6 +158,7 @@ pub use api::client::Client;
 pub use api::cluster::{Cluster, Events, MemberInfo, Notice, Route};
 pub use api::endpoints::{EndpointChange, Endpoints, OwnerEndpoint};
 pub use api::fenced_dir::{FencedDir, FencedError};
+pub use api::fenced_files::FencedFiles;
 pub use api::guard::ShardGuard;
 pub use api::liveness::{LivenessChange, LivenessChecker};
 pub use api::service::{AcquireError, OwnedShard, Reason, Service, ServiceError, ServiceRequest};

@@ -8,6 +8,8 @@
 //! use it.
 
 pub mod calls;
+#[doc(hidden)]
+pub mod copies;
 mod distinct_writes;
 pub mod fencing;
 pub mod increments;

@@ -8,6 +8,9 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::time::Duration;
+
+use crate::copies::Application;
 
 thread_local! {
     static OBSERVER: Cell<Option<&'static dyn Observer>> = const { Cell::new(None) };
@@ -30,8 +33,10 @@ pub trait Observer {
     fn called(&self, key: String, outcome: Called);
     /// The program has made an error that no fault can cause.
     fn defect(&self, text: String);
-    /// The running node's replicated state has this snapshot after the entry `index`.
-    fn copy(&self, index: u64, snapshot: Vec<u8>);
+    /// The running node's replicated state has applied an entry.
+    fn applied(&self, application: Application);
+    /// The running code begins a sleep.
+    fn sleeps(&self, span: Duration);
 }
 
 /// What makes a handler run.
@@ -57,6 +62,8 @@ pub enum Source {
     Service,
     /// A hook of such a service, or a method of its replicated state.
     Hook,
+    /// A task of the leader.
+    Task,
     /// An entry that the program proposes.
     Proposal,
     /// A write to the mock of an outside store.
@@ -75,6 +82,7 @@ impl fmt::Display for Source {
             Self::Step => "step",
             Self::Update => "update",
             Self::Hook => "hook",
+            Self::Task => "task",
             Self::Proposal => "proposal",
             Self::Write => "write",
         })
@@ -188,12 +196,18 @@ pub fn defect(describe: impl FnOnce() -> String) {
     }
 }
 
-/// Shows the observer, if there is one, the replicated state after the entry `index`.
-pub fn copy(index: u64, snapshot: impl FnOnce() -> Option<Vec<u8>>) {
-    if let Some(observer) = OBSERVER.get()
-        && let Some(snapshot) = snapshot()
-    {
-        observer.copy(index, snapshot);
+/// Shows the observer, if there is one, what an entry has done to the replicated state.
+pub fn applied(describe: impl FnOnce() -> Application) {
+    if let Some(observer) = OBSERVER.get() {
+        observer.applied(describe());
+    }
+}
+
+/// Tells the observer, if there is one, that the running code begins a sleep.
+#[inline]
+pub fn sleeps(span: Duration) {
+    if let Some(observer) = OBSERVER.get() {
+        observer.sleeps(span);
     }
 }
 

@@ -22,14 +22,13 @@ use tokio::sync::mpsc;
 use crate::failure::{Failure, Result};
 use crate::faults::InForce;
 use crate::network::scramble;
-use crate::random::Random;
+use crate::program::{CLUSTER, Program};
 use crate::runner::{Topic, elected, recording};
 use crate::simulation::{
     Clock, LONGEST_RUN, NODE_PORT, SimNode, Simulation, SimulationConfig, as_killed,
 };
+use crate::verdict::Judging;
 
-/// Name of the cluster that all nodes belong to.
-const CLUSTER: &str = "simulated";
 /// Most nodes whose addresses every node is given to find the others by.
 const SEED_NODES: usize = 5;
 
@@ -70,8 +69,6 @@ pub enum End {
 type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Check = Box<dyn FnMut(&SimCluster) -> std::result::Result<(), String>>;
 type Action = Box<dyn FnOnce(&mut SimCluster)>;
-type Describe = Box<dyn Fn(Builder, &SimNode) -> Builder>;
-type StartHook = Box<dyn Fn(&Cluster, &SimNode)>;
 /// The nodes that others find the cluster by: the first [`SEED_NODES`] that were added, and whether each moves.
 type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 
@@ -87,6 +84,14 @@ type Seeds = Rc<RefCell<Vec<(NodeId, bool)>>>;
 /// Each node keeps its store on a [`SimDisk`]. A crash is a power cut: writes that were not synchronised are lost, kept or
 /// torn, as the seed decides. Through [`disk`](Self::disk) you can make the disk fail in other ways. A node whose disk is full
 /// or whose fsync fails stops by itself, see [`end`](Self::end).
+///
+/// # The verdict
+///
+/// Under a [`Runner`](crate::runner::Runner), or after [`random_faults`](Self::random_faults), a cluster judges its run when it is dropped.
+/// It ends the faults, and lets the service recover. The run fails if that takes a minute, if no call has succeeded, if calls fail or hang
+/// after the faults, or if copies of the replicated state differ. Without a `Runner` that is a panic.
+///
+/// # Example
 ///
 /// ```
 /// use std::time::Duration;
@@ -116,7 +121,8 @@ pub struct SimCluster {
     simulation: Simulation,
     pub(crate) faults: InForce,
     pub(crate) seed: u64,
-    program: Rc<Program>,
+    pub(crate) judging: Judging,
+    pub(crate) program: Rc<Program>,
     seeds: Seeds,
     nodes: BTreeMap<NodeId, Slot>,
     checks: Vec<Check>,
@@ -125,14 +131,6 @@ pub struct SimCluster {
     asked: u64,
     /// Power cuts so far: each tears in its own way.
     cuts: u64,
-}
-
-/// What each start of a node runs.
-struct Program {
-    describe: Describe,
-    start_hooks: RefCell<Vec<StartHook>>,
-    /// Whether each node's latest start keeps its log in memory.
-    is_in_memory: RefCell<BTreeMap<NodeId, bool>>,
 }
 
 /// A node: what outlives its runs.
@@ -192,11 +190,8 @@ impl SimCluster {
             simulation: Simulation::new(config),
             faults: InForce::default(),
             seed: config.seed,
-            program: Rc::new(Program {
-                describe: Box::new(describe),
-                start_hooks: RefCell::default(),
-                is_in_memory: RefCell::default(),
-            }),
+            judging: Judging::default(),
+            program: Rc::new(Program::new(describe)),
             seeds: Rc::default(),
             nodes: BTreeMap::new(),
             checks: Vec::new(),
@@ -365,6 +360,8 @@ impl SimCluster {
     /// includes panics that the library catches, unless they are [allowed](Self::allow_panics).
     pub fn step(&mut self) -> Result {
         let stepped = self.step_and_check();
+        self.judging.is_settled |= stepped.is_err();
+        self.note_recovery();
         if let (Err(failure), Some(standalone)) = (&stepped, &mut self.faults.standalone) {
             standalone.reason = Some(failure.reason.clone());
         }
@@ -521,7 +518,12 @@ impl SimCluster {
 
     /// Whether the program of a node has chosen to keep its log in memory.
     pub(crate) fn is_in_memory(&self, node: &NodeId) -> bool {
-        self.program.is_in_memory.borrow().get(node) == Some(&true)
+        self.program.is_in_memory(node)
+    }
+
+    /// Whether the program has a service or a replicated state of its own.
+    pub(crate) fn has_service(&self) -> bool {
+        self.program.has_service()
     }
 
     /// Makes each fsync of a node take so much longer than its options say.
@@ -589,7 +591,7 @@ impl SimCluster {
         self.simulation.fingerprint()
     }
 
-    fn failure(&self, reason: String) -> Failure {
+    pub(crate) fn failure(&self, reason: String) -> Failure {
         Failure {
             seed: self.seed,
             at: self.elapsed(),
@@ -616,12 +618,6 @@ fn place(host: &NodeId) -> String {
     format!("{host}:{NODE_PORT}")
 }
 
-/// Under a `Runner`, three seeds in four take a snapshot every few entries. No run writes enough entries for the default.
-fn snapshot_interval() -> Option<u64> {
-    let seed = recording::with(|run| run.is_one_of_many.then_some(run.seed))??;
-    (seed % 4 != 3).then(|| Random::new(seed ^ 0x54a9).between(4, 16))
-}
-
 /// One run of a node: until it leaves or stops, or its power is cut.
 async fn live(
     node: SimNode,
@@ -642,12 +638,7 @@ async fn live(
         .seeds(addresses)
         .seed_names(names.iter().map(place))
         .boot_id(BootId(node.run));
-    let mut builder = (program.describe)(builder, &node);
-    let simulated = builder.simulate(lock(&storage).clone(), snapshot_interval());
-    program
-        .is_in_memory
-        .borrow_mut()
-        .insert(node.name.clone(), simulated.is_in_memory);
+    let (builder, simulated) = program.describe(builder, &node, lock(&storage).clone());
     let cluster = match builder.start().await {
         Ok(cluster) => cluster,
         Err(error @ (StartError::Storage(_) | StartError::Raft(_))) => {

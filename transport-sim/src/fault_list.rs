@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use funk::NodeId;
 
+use crate::cluster::node_name;
 use crate::random::Random;
 use crate::runner::shrink;
 
@@ -33,10 +34,12 @@ pub(crate) enum Kind {
     SlowDisk,
     FullDisk,
     Clock,
+    Cut,
+    Join,
 }
 
 /// The order is part of what a seed means.
-const KINDS: [(Kind, &str); 11] = [
+const KINDS: [(Kind, &str); 13] = [
     (Kind::PowerCut, "power-cut"),
     (Kind::Kill, "kill"),
     (Kind::Pause, "pause"),
@@ -48,6 +51,8 @@ const KINDS: [(Kind, &str); 11] = [
     (Kind::SlowDisk, "slow-disk"),
     (Kind::FullDisk, "full-disk"),
     (Kind::Clock, "clock"),
+    (Kind::Cut, "cut"),
+    (Kind::Join, "join"),
 ];
 /// [`Fault::draw`] chooses among the first so many.
 const DRAWN_KINDS: usize = 7;
@@ -99,6 +104,8 @@ pub(crate) struct Target {
 /// | `leave n1` | it shuts down gracefully |
 /// | `pause n1` | its process is suspended |
 /// | `isolate n1`, `split n1,n2` | these nodes cannot reach the others |
+/// | `cut n1,n2` | what the first node sends to the second is lost, but not the reverse |
+/// | `join n4` | a new node starts, and stays; it has no `for` |
 /// | `step-down` | the leader steps down; it has no node and no `for` |
 /// | `move n1` | its shards move to the other nodes, and back afterwards |
 /// | `slow-disk n1` | each fsync takes 100 ms |
@@ -169,6 +176,7 @@ impl fmt::Display for Fault {
                 write!(f, "{kind} at {moment} #{visit} for {duration}ms")
             }
             None if self.kind == Kind::StepDown => write!(f, "{kind} at {at}ms"),
+            None if self.kind == Kind::Join => write!(f, "{kind} {} at {at}ms", nodes.join(",")),
             None => write!(
                 f,
                 "{kind} {} at {at}ms {preposition} {duration}ms",
@@ -185,6 +193,9 @@ impl FromStr for Fault {
         let parse = || {
             let millis = |word: &str| word.strip_suffix("ms")?.parse::<u32>().ok();
             let time = |word| millis(word).map(|ms| Duration::from_millis(ms.into()));
+            let names = |list: &str| -> Option<Vec<NodeId>> {
+                list.split(',').map(|node| NodeId::new(node).ok()).collect()
+            };
             let words: Vec<&str> = text.split_whitespace().collect();
             let (name, rest) = words.split_first()?;
             let (kind, _) = *KINDS.iter().find(|(_, known)| known == name)?;
@@ -192,9 +203,12 @@ impl FromStr for Fault {
             let mut target = None;
             let (nodes, at, duration) = match (kind == Kind::StepDown, rest) {
                 (true, &["at", at]) => (Vec::new(), at, "0ms"),
-                (false, &[nodes, "at", at, word, duration]) if word == kind.preposition() => {
-                    let nodes = nodes.split(',').map(|node| NodeId::new(node).ok());
-                    (nodes.collect::<Option<_>>()?, at, duration)
+                (false, &[nodes, "at", at]) if kind == Kind::Join => (names(nodes)?, at, "0ms"),
+                (false, &[nodes, "at", at, word, duration])
+                    if word == kind.preposition() && kind != Kind::Join =>
+                {
+                    let nodes = names(nodes).filter(|nodes| kind != Kind::Cut || nodes.len() == 2);
+                    (nodes?, at, duration)
                 }
                 (false, &["at", ref moment @ .., visit, "for", duration])
                     if can_aim && !moment.is_empty() =>
@@ -261,7 +275,8 @@ impl Faults {
         }
     }
 
-    /// Adds what the hooks and tasks of a service on the core need: planned moves, and a leader that steps down.
+    /// Adds what the hooks and tasks of a service on the core need: planned moves, a leader that steps down, a node that joins,
+    /// and a cut in one direction.
     pub(crate) fn add_hand_overs(&mut self, seed: u64, nodes: &[NodeId], span: Duration) {
         let (mut random, millis) = (Random::new(seed ^ 0x1ead), span.as_millis() as u64);
         if millis == 0 {
@@ -297,6 +312,32 @@ impl Faults {
                 );
             }
         }
+        // A test with fewer nodes has asked for a cluster that cannot lose one.
+        if nodes.len() < 3 {
+            return;
+        }
+        if random.chance(0.25) {
+            let joining = vec![node_name(nodes.len() + 1)];
+            add(Kind::Join, joining, random.below(millis), 0);
+        }
+        if random.chance(0.25) {
+            let mut others = nodes.to_vec();
+            let mut take = || others.remove(random.below(others.len() as u64) as usize);
+            let link = vec![take(), take()];
+            add(
+                Kind::Cut,
+                link,
+                random.below(millis),
+                random.between(300, 1_500),
+            );
+        }
+    }
+
+    /// The nodes that these faults add to the cluster.
+    #[doc(hidden)]
+    pub fn joining(&self) -> impl Iterator<Item = &NodeId> {
+        let joins = self.list.iter().filter(|fault| fault.kind == Kind::Join);
+        joins.flat_map(|fault| &fault.nodes)
     }
 
     /// Gives some seeds wrong clocks, moves of shards, and a slow or a full disk.

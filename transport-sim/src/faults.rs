@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use funk::{Instance, NodeId};
 
-use crate::cluster::{Disk, SimCluster};
+use crate::cluster::{Disk, NodeOptions, SimCluster};
 use crate::fault_list::{Fault, Faults, Kind, arrivals};
-use crate::runner::{Standalone, note_fault, recording, warn};
+use crate::runner::{Standalone, note_fault, recording, set_calm, warn};
 
 const SLOW_FSYNC: Duration = Duration::from_millis(100);
 /// A full disk has this size and this free space. That is below the reserve of the entities, and enough for the log.
@@ -20,7 +20,7 @@ const FULL_DISK_RECOVERY: Duration = Duration::from_secs(3);
 /// How long one attempt may take to drain a node, or to undo that.
 const CORDON_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The moment at which a write is on its way to a `FencedStore`.
+/// Begins the moments at which a write is on its way to a `FencedStore`.
 const DURING_WRITE: &str = "during write";
 /// A fault at that moment waits this long. A reply that has not waited for the write reaches its caller meanwhile.
 const WRITE_FAULT_DELAY: Duration = Duration::from_millis(30);
@@ -31,6 +31,8 @@ const LOG_IN_MEMORY: &str = "the nodes keep their logs in memory, so the cluster
 /// What the faults so far have left to undo.
 #[derive(Default)]
 pub(crate) struct InForce {
+    /// Whether the time for faults is over.
+    pub(crate) have_ended: bool,
     /// When the last one ends.
     until: Duration,
     /// How far each wall clock is ahead.
@@ -49,7 +51,7 @@ impl SimCluster {
     ///
     /// The faults follow from `seed`. Take the seed of the simulation, or try many kinds of bad luck on one.
     ///
-    /// If a step fails afterwards or the test panics, the faults and the last events of entities are printed when the cluster is dropped.
+    /// The run then gets [a verdict](Self#the-verdict). If that or a step fails, or the test panics, the faults and the last events of entities are printed when the cluster is dropped.
     ///
     /// ```
     /// use std::collections::BTreeMap;
@@ -115,7 +117,15 @@ impl SimCluster {
     ///
     /// If a fault names an unknown node, or begins after `span`. Nothing is scheduled then.
     pub fn inject(&mut self, faults: &Faults, span: Duration) -> Result<(), String> {
-        let names = self.all();
+        let mut names = self.all();
+        for node in faults.joining() {
+            if names.contains(node) {
+                return Err(format!(
+                    "{node} cannot join, because it exists; choose a new name"
+                ));
+            }
+            names.push(node.clone());
+        }
         for fault in &faults.list {
             if let Some(node) = fault.nodes.iter().find(|node| !names.contains(node)) {
                 return Err(format!("`{fault}`: there is no node {node}"));
@@ -139,6 +149,8 @@ impl SimCluster {
     }
 
     fn recover_after(&mut self, span: Duration) {
+        self.faults.have_ended = false;
+        set_calm(false);
         if let Some(standalone) = Standalone::begin(self.seed) {
             self.faults.standalone = Some(standalone);
             self.simulation().share_time();
@@ -148,6 +160,7 @@ impl SimCluster {
 
     fn recover(&mut self) {
         note_fault("FAULTS END");
+        self.faults.have_ended = true;
         self.allow_aimed_faults(false);
         self.simulation().heal_all();
         for name in self.all() {
@@ -220,7 +233,7 @@ impl SimCluster {
             if fault
                 .target
                 .as_ref()
-                .is_some_and(|target| target.moment == DURING_WRITE)
+                .is_some_and(|target| target.moment.starts_with(DURING_WRITE))
             {
                 let at = self.elapsed() + WRITE_FAULT_DELAY;
                 self.faults.until = self.faults.until.max(at + fault.duration);
@@ -256,6 +269,12 @@ impl SimCluster {
     }
 
     fn strike(&mut self, fault: Fault) {
+        let names = self.all();
+        if fault.kind != Kind::Join && !fault.nodes.iter().all(|node| names.contains(node)) {
+            return warn(&format!(
+                "`{fault}` did not happen, because its node had not joined"
+            ));
+        }
         let end = self.elapsed() + fault.duration;
         match &fault.target {
             Some(_) => note_fault(format_args!("FAULT {fault}, on {}", fault.nodes[0])),
@@ -307,6 +326,12 @@ impl SimCluster {
                     fault.duration,
                 );
             }
+            Kind::Cut => {
+                let [from, to] = [0, 1].map(|at| fault.nodes[at].clone());
+                self.simulation().cut_one_way(&from, &to);
+                return self.at(end, move |sim| sim.simulation().heal_one_way(&from, &to));
+            }
+            Kind::Join => return fault.nodes.iter().for_each(|name| self.join(name)),
             Kind::StepDown => {
                 let leader = self.leader().and_then(|leader| self.handle(&leader));
                 return leader.into_iter().for_each(|leader| leader.step_down());
@@ -319,6 +344,17 @@ impl SimCluster {
             }
             self.at(end, move |sim| sim.undo(fault.kind, &name));
         }
+    }
+
+    /// Starts a new node, whose wall clock has no error.
+    fn join(&mut self, name: &NodeId) {
+        if let Some(other) = self.all().first() {
+            let error = self.faults.clock_errors.get(other).copied();
+            let date = self.simulation().wall_offset(other) - error.unwrap_or_default();
+            self.simulation().set_wall_offset(name, date);
+        }
+        self.start(name, NodeOptions::default());
+        self.allow_aimed_faults(true);
     }
 
     fn undo(&mut self, kind: Kind, name: &NodeId) {

@@ -5,7 +5,7 @@
 //! [faults happen at random](SimCluster::random_faults). [`History`] judges what your service answered. One seed
 //! gives one run: the same seed always gives the same [`fingerprint`](SimCluster::fingerprint) over all messages.
 //! [`Runner`](runner::Runner) tries many seeds on all cores, and explains the first that fails. `funk_cluster::sim::check_service` uses
-//! both, and also checks that the service recovers. [`FencedStore`] is the mock of a database.
+//! both, and is the shortest way to a test. [`FencedStore`] is the mock of a database.
 //!
 //! [`Simulation`] is the layer below: hosts and the network between them, for any software. The nodes talk over one of two
 //! transports, see [`Network`]: [`SimTransport`] uses the TCP and UDP of turmoil, and
@@ -156,6 +156,7 @@ mod links;
 mod network;
 mod ports;
 mod profile;
+mod program;
 mod pump;
 mod quic;
 mod random;
@@ -165,6 +166,7 @@ mod runtimes;
 mod simulation;
 mod transport;
 mod udp;
+mod verdict;
 
 pub use cluster::{Disk, End, NodeOptions, SimCluster};
 pub use failure::{Failure, Result};
@@ -177,3 +179,5 @@ pub use network::{Names, Network, SimNetwork};
 pub use random::Random;
 pub use simulation::{Clock, SimNode, Simulation, SimulationConfig, is_killed};
 pub use transport::SimTransport;
+#[doc(hidden)]
+pub use verdict::{CONNECTION_LIFETIME, RECOVERY_TIMEOUT};

@@ -537,15 +537,15 @@ impl Simulation {
         }
     }
 
+    pub(crate) fn wall_offset(&self, name: &NodeId) -> Duration {
+        let clocks = lock(&self.wall_clocks);
+        clocks.get(name).map(|wall| wall.offset).unwrap_or_default()
+    }
+
     /// Steps the wall clock of each host forwards, by the span that `of` returns for it.
     pub fn advance_wall_clocks(&self, of: impl Fn(&NodeId) -> Duration) {
         for name in self.nodes.keys() {
-            let clocks = self.wall_clocks.lock();
-            let offset = clocks
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(name)
-                .map(|wall| wall.offset);
-            self.set_wall_offset(name, offset.unwrap_or_default() + of(name));
+            self.set_wall_offset(name, self.wall_offset(name) + of(name));
         }
     }
 

@@ -161,7 +161,7 @@ fn main() -> Result<ExitCode, BoxError> {
     let outcome = match arguments.next() {
         Some(faults) => check
             .faults(faults.parse()?)
-            .explore(World::default, old, serve_driver),
+            .run(World::default, old, serve_driver),
         None => check.run_rollout(World::default, old, new, serve_driver),
     };
     Ok(match outcome {

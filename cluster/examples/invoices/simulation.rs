@@ -3,21 +3,11 @@ use funk_cluster::sim::{self, FencedStore, History, TestCluster};
 
 use super::*;
 
-impl Database for FencedStore<u64> {
-    async fn load(&self, key: &str, token: Epoch) -> Result<u64, String> {
-        Ok(self.read(key, token.0).await?.unwrap_or(0))
-    }
-
-    async fn save(&self, key: &str, token: Epoch, n: u64) -> Result<(), String> {
-        Ok(self.write(key, token.0, n).await?)
-    }
-}
-
 async fn next(cluster: &TestCluster, customer: &'static str) -> Result<(u64, u64), BoxError> {
     Ok(cluster.service_client().ask(customer, Next).await??)
 }
 
-pub(super) async fn test(cluster: &TestCluster, store: &FencedStore<u64>) -> Result<(), BoxError> {
+pub(super) async fn test(cluster: &TestCluster, store: &FencedStore) -> Result<(), BoxError> {
     let history = History::default();
     let order = async |customer| {
         let mut latest = 0;
@@ -34,7 +24,7 @@ pub(super) async fn test(cluster: &TestCluster, store: &FencedStore<u64>) -> Res
     history.check(&Counter)?;
 
     for customer in ["ann", "bob", "eve"] {
-        let numbers = store.values(customer);
+        let numbers = store.values(customer).into_iter().map(|it| parse(&it));
         assert!(numbers.is_sorted(), "{customer}'s stored number goes back");
     }
 
@@ -47,6 +37,6 @@ pub(super) async fn test(cluster: &TestCluster, store: &FencedStore<u64>) -> Res
 
 #[test]
 fn each_number_is_given_once() {
-    let describe = |builder, store: &FencedStore<u64>| node(builder, store.clone());
+    let describe = |builder, store: &FencedStore| node(builder, store.clone());
     sim::check_service(0..8, FencedStore::default, describe, test);
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use funk::Builder;
 use funk_sim::Faults;
-use funk_sim::runner::{Report, Runner, Summary, Trial};
+use funk_sim::runner::{Report, Runner, Summary};
 
 use super::TestCluster;
+use super::rollout::Deployment;
 use super::run::{Allowed, Program, Subject, run};
 use crate::{App, BoxError};
 
@@ -62,8 +63,8 @@ pub fn check_for<M: 'static>(
 ///
 /// # Panics
 ///
-/// With a [`Report`], as [`check`] does. A run also fails if its test returns an error, if no call or write has succeeded, or if the
-/// service does not work after the faults.
+/// With a [`Report`], as [`check`] does. A run also fails if its test returns an error, or by its
+/// [verdict](funk_sim::SimCluster#the-verdict).
 #[track_caller]
 pub fn check_service<M: 'static>(
     seeds: Range<u64>,
@@ -82,6 +83,7 @@ pub fn check_service<M: 'static>(
 pub struct Check {
     runner: Runner,
     allowed: Allowed,
+    deployment: Deployment,
 }
 
 impl Check {
@@ -95,6 +97,7 @@ impl Check {
         Self {
             runner: Runner::new(seeds).vary_machines(true),
             allowed: Allowed::default(),
+            deployment: Deployment::Kept,
         }
     }
 
@@ -160,7 +163,20 @@ impl Check {
         self
     }
 
-    /// Runs the test as [`check`] does.
+    /// Runs each seed only once, to measure how often seeds find a bug.
+    #[doc(hidden)]
+    pub fn without_reruns(mut self) -> Self {
+        self.runner = self.runner.without_reruns();
+        self
+    }
+
+    /// Rolls a rollout back, once some or all nodes run the new program. The cluster has healed when all run the old one again.
+    pub fn roll_back(mut self) -> Self {
+        self.deployment = Deployment::RolledBack;
+        self
+    }
+
+    /// Runs the test as [`check`] does, and returns what the seeds have covered.
     ///
     /// # Errors
     ///
@@ -170,28 +186,13 @@ impl Check {
         mock: impl Fn() -> M + Sync,
         app: impl Fn(&M) -> App + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
-    ) -> Result<(), Box<Report>> {
-        self.explore(mock, app, test).map(drop)
-    }
-
-    /// Like [`run`](Self::run), and returns what the seeds have covered.
-    ///
-    /// # Errors
-    ///
-    /// The report of the lowest seed that fails.
-    pub fn explore<M: 'static>(
-        &self,
-        mock: impl Fn() -> M + Sync,
-        app: impl Fn(&M) -> App + Send + Sync + 'static,
-        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
     ) -> Result<Summary, Box<Report>> {
-        self.runner
-            .explore(&self.simulation(false, mock, move |mock, _| app(mock), test))
+        self.run_app(None, mock, move |mock, _| app(mock), test)
     }
 
     /// Runs the test during a rollout. All nodes start with `old`, and restart one at a time with `new` while faults happen.
     ///
-    /// The cluster has [healed](TestCluster::heal) once all run `new`.
+    /// The cluster has [healed](TestCluster::heal) once all run `new`. See also [`roll_back`](Self::roll_back).
     ///
     /// # Errors
     ///
@@ -204,7 +205,7 @@ impl Check {
         test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
     ) -> Result<Summary, Box<Report>> {
         let app = move |mock: &M, is_new| if is_new { new(mock) } else { old(mock) };
-        self.runner.explore(&self.simulation(true, mock, app, test))
+        self.run_app(Some(self.deployment), mock, app, test)
     }
 
     /// Runs the test of a service on the core as [`check_service`] does, and returns what the seeds have covered.
@@ -218,79 +219,85 @@ impl Check {
         node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> Result<Summary, Box<Report>> {
-        let runner = self.runner.clone().add_hand_overs();
-        runner.explore(&self.service_simulation(mock, node, test))
-    }
-
-    /// Runs one seed of a service once, without shrinking or a report.
-    #[doc(hidden)]
-    pub fn run_service_once<M: 'static>(
-        &self,
-        seed: u64,
-        mock: impl Fn() -> M + Sync,
-        node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
-        test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
-    ) -> funk_sim::Result<u64> {
-        let runner = self.runner.clone().add_hand_overs();
-        runner.run_once(seed, &self.service_simulation(mock, node, test))
-    }
-
-    /// Runs one seed once, without shrinking or a report.
-    #[doc(hidden)]
-    pub fn run_once<M: 'static>(
-        &self,
-        seed: u64,
-        mock: impl Fn() -> M + Sync,
-        app: impl Fn(&M) -> App + Send + Sync + 'static,
-        test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
-    ) -> funk_sim::Result<u64> {
-        self.runner.run_once(
-            seed,
-            &self.simulation(false, mock, move |mock, _| app(mock), test),
+        self.run_core(
+            None,
+            mock,
+            move |builder, mock, _| node(builder, mock),
+            test,
         )
     }
 
-    fn simulation<M: 'static>(
+    /// [`run_rollout`](Self::run_rollout) for a service on the core.
+    ///
+    /// # Errors
+    ///
+    /// The report of the lowest seed that fails.
+    pub fn run_service_rollout<M: 'static>(
         &self,
-        has_rollout: bool,
+        mock: impl Fn() -> M + Sync,
+        old: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        new: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
+    ) -> Result<Summary, Box<Report>> {
+        let node = move |builder, mock: &M, is_new| match is_new {
+            true => new(builder, mock),
+            false => old(builder, mock),
+        };
+        self.run_core(Some(self.deployment), mock, node, test)
+    }
+
+    fn run_app<M: 'static>(
+        &self,
+        deployment: Option<Deployment>,
         mock: impl Fn() -> M + Sync,
         app: impl Fn(&M, bool) -> App + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) + Send + Sync + 'static,
-    ) -> impl Fn(&Trial) -> funk_sim::Result<u64> + Sync {
+    ) -> Result<Summary, Box<Report>> {
         let (app, test) = (Arc::new(app), Arc::new(test));
-        move |trial| {
+        self.search(self.runner.clone(), deployment, || {
             let (app, test, mock) = (app.clone(), test.clone(), Rc::new(mock()));
             let shared = mock.clone();
-            let subject = Subject {
+            Subject {
                 program: Program::App(Box::new(move |is_new| app(&shared, is_new))),
-                has_rollout,
                 test: Box::new(|cluster| {
                     Box::pin(async move {
                         test(&cluster, &mock).await;
                         Ok(())
                     })
                 }),
-            };
-            run(trial, &self.allowed, subject)
-        }
+            }
+        })
     }
 
-    fn service_simulation<M: 'static>(
+    fn run_core<M: 'static>(
         &self,
+        deployment: Option<Deployment>,
         mock: impl Fn() -> M + Sync,
-        node: impl Fn(Builder, &M) -> Builder + Send + Sync + 'static,
+        node: impl Fn(Builder, &M, bool) -> Builder + Send + Sync + 'static,
         test: impl AsyncFn(&TestCluster, &M) -> Result<(), BoxError> + Send + Sync + 'static,
-    ) -> impl Fn(&Trial) -> funk_sim::Result<u64> + Sync {
+    ) -> Result<Summary, Box<Report>> {
         let (node, test) = (Arc::new(node), Arc::new(test));
-        move |trial| {
+        self.search(self.runner.clone().add_hand_overs(), deployment, || {
             let (node, test, mock) = (node.clone(), test.clone(), Rc::new(mock()));
             let shared = mock.clone();
-            let subject = Subject {
-                program: Program::Service(Box::new(move |builder| node(builder, &shared))),
-                has_rollout: false,
+            let describe = move |builder, is_new| node(builder, &shared, is_new);
+            Subject {
+                program: Program::Service(Box::new(describe)),
                 test: Box::new(|cluster| Box::pin(async move { test(&cluster, &mock).await })),
-            };
-            run(trial, &self.allowed, subject)
-        }
+            }
+        })
+    }
+
+    fn search(
+        &self,
+        runner: Runner,
+        deployment: Option<Deployment>,
+        subject: impl Fn() -> Subject + Sync,
+    ) -> Result<Summary, Box<Report>> {
+        assert!(
+            deployment.is_some() || self.deployment == Deployment::Kept,
+            "`roll_back` needs two programs; call `run_rollout` or `run_service_rollout`"
+        );
+        runner.run(|trial| run(trial, &self.allowed, deployment, subject()))
     }
 }

@@ -8,15 +8,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk::internal::lock;
-use funk::{Builder, Client, NodeId, NodeState, Storage};
-use funk_sim::runner::{Trial, note, service_problems, set_calm};
+use funk::{Builder, Client, NodeId, Storage};
+use funk_sim::runner::{Trial, note, overtime, set_calm};
+use funk_sim::{CONNECTION_LIFETIME, RECOVERY_TIMEOUT};
 use funk_sim::{Disk, End, Failure, Random, SimCluster, SimulationConfig};
 use funk_state::internal::time::TimeControl;
 use futures_util::future::LocalBoxFuture;
 
 use super::connection::Balancer;
 use super::http::HttpClient;
-use super::rollout::Rollout;
+use super::rollout::{Deployment, Rollout};
 use super::routes::Routes;
 use super::test_cluster::{Control, TestCluster, date};
 use super::{TICK, failing_work};
@@ -25,10 +26,6 @@ use crate::{App, BoxError};
 /// Few shards make simulated time cheap.
 const SHARDS: u32 = 16;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a service on the core may be unavailable after the faults.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The simulated transport reuses an idle connection for this long, even if its node has crashed.
-const CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A run begins in one of the years 2026 to 2029, in seconds since 1970.
 const DATES: (u64, u64) = (1_767_225_600, 1_893_455_999);
@@ -36,15 +33,13 @@ const DATES: (u64, u64) = (1_767_225_600, 1_893_455_999);
 /// A program and its test, for one run.
 pub(super) struct Subject {
     pub(super) program: Program,
-    pub(super) has_rollout: bool,
     pub(super) test: Test,
 }
 
-/// What each start of a node runs.
+/// What each start of a node runs. The flag says whether the node has been upgraded.
 pub(super) enum Program {
-    /// Its argument says whether the node has been upgraded.
     App(Box<dyn Fn(bool) -> App>),
-    Service(Box<dyn Fn(Builder) -> Builder>),
+    Service(Box<dyn Fn(Builder, bool) -> Builder>),
 }
 
 type Test = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, Result<(), BoxError>>>;
@@ -56,19 +51,22 @@ pub(super) struct Allowed {
     pub(super) failures: Vec<String>,
 }
 
-impl Allowed {
-    fn has_failure(&self, text: &str) -> bool {
-        self.failures.iter().any(|allowed| text.contains(allowed))
-    }
-}
-
 /// Returns the fingerprint of the run.
-pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<u64, Failure> {
+pub(super) fn run(
+    trial: &Trial,
+    allowed: &Allowed,
+    deployment: Option<Deployment>,
+    subject: Subject,
+) -> Result<u64, Failure> {
     let mut run = Run::new(trial, subject.program, allowed.clone());
     allowed
         .panics
         .iter()
         .for_each(|text| run.sim.allow_panics(text));
+    for text in &allowed.failures {
+        run.sim.allow_failures(text);
+    }
+    run.sim.judge_on_request();
     while let Some(obstacle) = run.obstacle() {
         if run.sim.elapsed() >= START_TIMEOUT {
             return Err(run.failure(format!("the cluster did not start\n{obstacle}")));
@@ -80,11 +78,10 @@ pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<
     run.sim
         .inject(&trial.faults, span)
         .map_err(|reason| run.failure(reason))?;
-    if subject.has_rollout {
-        run.rollout
-            .borrow_mut()
-            .plan(trial.seed, &run.nodes, begin, span);
+    if let Some(deployment) = deployment {
+        run.rollout.borrow_mut().plan(trial, deployment, &run.sim);
     }
+    run.has_overtime = !run.is_app && !span.is_zero();
     run.faults_end = begin + span;
     let mut time_left = span + TEST_TIMEOUT;
     loop {
@@ -94,6 +91,8 @@ pub(super) fn run(trial: &Trial, allowed: &Allowed, subject: Subject) -> Result<
         let mut control = lock(&control);
         if let Some(verdict) = control.verdict.take() {
             verdict.map_err(|reason| run.failure(reason))?;
+            drop(control);
+            run.sim.judge(!run.is_app)?;
             return Ok(run.sim.fingerprint() ^ lock(&run.balancer).responses.finish());
         }
         run.serve_test(&mut control)?;
@@ -111,11 +110,12 @@ struct Run {
     seed: u64,
     is_app: bool,
     allowed: Allowed,
-    nodes: Vec<NodeId>,
     balancer: Arc<Mutex<Balancer>>,
     control: Arc<Mutex<Control>>,
     rollout: Rc<RefCell<Rollout>>,
     faults_end: Duration,
+    /// Whether the run may still wait for the tasks of a service, and aim faults at them.
+    has_overtime: bool,
     /// The last time at which the faults had not ended, or the cluster worked.
     last_excused: Duration,
     /// Until when the client of a service may still have a connection to a node that has stopped.
@@ -128,23 +128,15 @@ fn client_name() -> NodeId {
     NodeId::new("client").expect("a valid name")
 }
 
-/// The checks that follow a test which has passed.
-async fn judge(cluster: &TestCluster, is_app: bool, allowed: &Allowed) -> Result<(), String> {
+/// Lets the cluster recover after a test that has passed, and checks the work of an `App`.
+async fn wind_up(cluster: &TestCluster, is_app: bool, allowed: &Allowed) -> Result<(), String> {
     note("the test has ended");
     lock(&cluster.control).has_test_ended = true;
     if is_app {
         return failing_work::check(cluster, &allowed.failures).await;
     }
     cluster.await_due(RECOVERY_TIMEOUT).await;
-    match service_problems()
-        .iter()
-        .find(|it| !allowed.has_failure(it))
-    {
-        Some(problem) => Err(format!(
-            "{problem}\nIf the test expects this, pass a part of these lines to `Check::allow_failures`"
-        )),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 impl Run {
@@ -163,12 +155,14 @@ impl Run {
         let (starting, versions) = (parts.clone(), rollout.clone());
         let mut sim = SimCluster::new(&config, move |builder, node| {
             let builder = builder.bootstrap_expect(nodes.into()).shards(SHARDS);
+            let is_new = versions.borrow_mut().start(&node.name);
             let app = match &program {
                 Program::App(app) => app,
                 // A program that takes its storage from its settings is tested with the weaker one.
-                Program::Service(describe) => return describe(builder.storage(Storage::memory())),
+                Program::Service(describe) => {
+                    return describe(builder.storage(Storage::memory()), is_new);
+                }
             };
-            let is_new = versions.borrow_mut().start(&node.name);
             let routes = Rc::new(OnceCell::new());
             let seen = routes.clone();
             let (describe, service, entities) =
@@ -206,11 +200,11 @@ impl Run {
             seed,
             is_app,
             allowed,
-            nodes,
             balancer,
             control,
             rollout,
             faults_end: Duration::ZERO,
+            has_overtime: false,
             last_excused: Duration::ZERO,
             stale_until: Duration::ZERO,
             skipped: Duration::ZERO,
@@ -218,10 +212,8 @@ impl Run {
     }
 
     fn start_test(&mut self, test: Test) {
-        let node = self
-            .sim
-            .handle(&self.nodes[0])
-            .expect("all nodes are operational");
+        let node = self.sim.names().find_map(|name| self.sim.handle(name));
+        let node = node.expect("all nodes are operational");
         lock(&self.control).shards = node.shard_map().shards();
         let parts = Cell::new(Some((
             test,
@@ -243,7 +235,7 @@ impl Run {
             async move {
                 note(format_args!("the test begins at {}", date(cluster.wall())));
                 let verdict = match test(cluster.clone()).await {
-                    Ok(()) => judge(&cluster, is_app, &allowed).await,
+                    Ok(()) => wind_up(&cluster, is_app, &allowed).await,
                     Err(error) => Err(format!("the test has failed: {error}")),
                 };
                 lock(&cluster.control).verdict = Some(verdict);
@@ -251,21 +243,9 @@ impl Run {
         });
     }
 
-    /// Why the cluster does not work now, unless that is allowed.
+    /// The entities of an `App` have checks of their own.
     fn obstacle(&self) -> Option<String> {
-        let mut up = self.nodes.iter().filter(|name| self.sim.is_up(name));
-        up.find_map(|name| {
-            let Some(node) = self.sim.handle(name) else {
-                return Some(format!("{name} is not running"));
-            };
-            // The entities of an `App` have checks of their own.
-            let unserved = (!self.is_app).then(|| node.unserved()).flatten();
-            match (node.state(), node.leader()) {
-                (NodeState::Operational, _) => unserved.filter(|it| !self.allowed.has_failure(it)),
-                (state, None) => Some(format!("{name} is {state}, and knows no leader")),
-                (state, Some(_)) => unserved.or_else(|| Some(format!("{name} is {state}"))),
-            }
-        })
+        self.sim.obstacle(!self.is_app)
     }
 
     /// A fault at the very end takes a step to show.
@@ -274,7 +254,7 @@ impl Run {
     }
 
     fn tend_nodes(&mut self) -> Result<(), Failure> {
-        for node in &self.nodes {
+        for node in &Vec::from_iter(self.sim.names().cloned()) {
             let end = self.sim.end(node);
             if end.is_some() || !self.sim.is_up(node) {
                 lock(&self.balancer).servers.remove(node);
@@ -289,6 +269,9 @@ impl Run {
                 _ => {}
             }
         }
+        if self.have_faults_ended() {
+            self.rollout.borrow_mut().forget_absent(&self.sim);
+        }
         self.rollout.borrow_mut().advance(&mut self.sim);
         Ok(())
     }
@@ -299,8 +282,15 @@ impl Run {
             self.faults_end = self.sim.elapsed();
             self.sim.end_faults();
         }
+        if self.has_overtime && self.have_faults_ended() {
+            let overtime = overtime(self.faults_end);
+            self.has_overtime = overtime.is_waiting && !control.has_test_ended;
+            self.sim
+                .allow_aimed_faults(self.has_overtime && overtime.is_aiming);
+        }
         let was_stable = control.is_stable;
         control.is_stable = self.have_faults_ended()
+            && !self.has_overtime
             && !self.sim.has_faults()
             && self.rollout.borrow().is_complete()
             && (self.is_app || self.sim.elapsed() > self.stale_until)
@@ -336,18 +326,13 @@ impl Run {
     /// An `App` has longer to recover, because its nodes may have to copy their entities.
     fn check_recovery(&mut self, control: &Control) -> Result<(), Failure> {
         let now = self.sim.elapsed();
-        if self.is_app || control.is_stable || !self.have_faults_ended() {
+        if self.is_app || self.has_overtime || control.is_stable || !self.have_faults_ended() {
             self.last_excused = now;
         }
         if now - self.last_excused < RECOVERY_TIMEOUT {
             return Ok(());
         }
-        let obstacle = self
-            .obstacle()
-            .unwrap_or_else(|| "a move of shards cannot be undone".to_owned());
-        Err(self.failure(format!(
-            "the service does not work {RECOVERY_TIMEOUT:?} after the faults have ended\n{obstacle}"
-        )))
+        Err(self.failure(self.sim.describe_outage()))
     }
 
     fn failure(&self, reason: String) -> Failure {

@@ -143,7 +143,7 @@ fn a_spent_budget_runs_one_seed_and_names_what_never_ran() {
         App::new(key::path_segment(1), routes).kind(kind)
     };
     let check = Check::with_budget(Duration::ZERO).fault_duration(Duration::ZERO);
-    let outcome = check.explore(
+    let outcome = check.run(
         || (),
         app,
         async |cluster, _| {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use funk_cluster::node::runtime::Environment;
@@ -9,10 +10,11 @@ use funk_cluster::node::typed::{Handle, Keeper, Typed};
 use funk_cluster::node::{
     AcquireError, Builder, OwnedShard, Request, Service, ServiceError, ServiceRequest, Storage,
 };
-use funk_cluster::node::{Applied, ReplicatedState, RestoreError};
+use funk_cluster::node::{Applied, NodeId, ReplicatedState, RestoreError};
 use funk_cluster::sim::models::{Counter, CounterOperation::Increment};
-use funk_cluster::sim::runner::note;
+use funk_cluster::sim::runner::{Runner, note};
 use funk_cluster::sim::{Check, FencedStore, History, Report, Summary, TestCluster};
+use funk_cluster::sim::{SimCluster, SimulationConfig};
 use funk_cluster::{BoxError, Bytes, Cluster, Message, moment, sometimes};
 
 use crate::verdicts::{assert_has, calm};
@@ -268,12 +270,122 @@ fn the_write_of_a_killed_node_arrives_late_and_only_its_token_stops_it() {
         let outcome = check.run_service(FencedStore::default, node, async move |cluster, store| {
             let write = |body| cluster.service_client().call(Request::key("ann", body));
             assert!(write("first").await.is_err());
+            cluster.sleep(10 * SECOND).await;
             write("second").await?;
-            cluster.sleep(2 * SECOND).await;
             assert_eq!(store.values("row"), stored);
             Ok(())
         });
         outcome.unwrap();
+    }
+}
+
+/// Stores a value in each call, and another in `release`.
+struct Meters(FencedStore<u64>, fn() -> u64);
+
+impl Service for Meters {
+    async fn call(&self, request: ServiceRequest) -> Result<Bytes, ServiceError> {
+        if request.body == "store" {
+            self.0
+                .write("meter", request.guard.epoch().0, self.1())
+                .await?;
+        }
+        Ok(Bytes::new())
+    }
+
+    async fn release(&self, cluster: Cluster, shards: Vec<OwnedShard>) {
+        for owned in shards
+            .iter()
+            .filter(|it| Some(it.shard) == cluster.shard_of(b"meter"))
+        {
+            while self.0.write("meter", owned.epoch.0, 666).await.is_err() {}
+        }
+    }
+}
+
+#[test]
+fn two_runs_that_store_other_values_differ() {
+    static RUNS: AtomicU64 = AtomicU64::new(0);
+    let node = |builder: Builder, store: &FencedStore<u64>| {
+        builder.service(Meters(store.clone(), || RUNS.fetch_add(1, Relaxed)))
+    };
+    let outcome = Check::new(0..1).fault_duration(Duration::ZERO).run_service(
+        FencedStore::default,
+        node,
+        async |cluster, _| {
+            cluster.heal().await;
+            cluster
+                .service_client()
+                .call(Request::key("meter", "store"))
+                .await?;
+            Ok(())
+        },
+    );
+    let reason = outcome.unwrap_err().failure.reason;
+    assert_has(&reason, "two runs of this seed differ");
+    assert_has(&reason, "\"meter\" = 1");
+}
+
+#[test]
+fn the_report_has_the_write_of_a_hook_however_long_ago_it_was() {
+    let node =
+        |builder: Builder, store: &FencedStore<u64>| builder.service(Meters(store.clone(), || 0));
+    let check = with_faults(
+        "move n1 at 0ms for 250ms; move n2 at 350ms for 250ms; move n3 at 700ms for 250ms",
+    );
+    let outcome = check.run_service(FencedStore::default, node, async |cluster, store| {
+        cluster.heal().await;
+        for _ in 0..20 {
+            cluster
+                .service_client()
+                .call(Request::key("meter", ""))
+                .await?;
+        }
+        assert!(store.values("meter").is_empty(), "meter was overwritten");
+        Ok(())
+    });
+    assert_has(
+        &outcome.unwrap_err().to_string(),
+        "write of hook begins with \"meter\" = 666",
+    );
+}
+
+#[test]
+fn a_test_that_steps_its_cluster_gets_the_same_verdict() {
+    let run = |defect, calls: bool| {
+        let runner = Runner::new(0..1).allow_differences().fault_duration(SECOND);
+        runner.faults(KILL_ALL.parse().unwrap()).run(|trial| {
+            let config = SimulationConfig {
+                tick: Duration::from_millis(5),
+                ..SimulationConfig::new(trial.seed)
+            };
+            let mut sim = SimCluster::new(&config, move |builder, _| {
+                on_disk(defect)(builder.bootstrap_expect(3), &())
+            });
+            sim.start_many(3);
+            assert!(sim.run_until_operational(10 * SECOND)?);
+            sim.client(
+                &NodeId::new("client").unwrap(),
+                move |client, host| async move {
+                    for _ in (0..).take_while(|_| calls) {
+                        _ = client
+                            .call(Request::key("ann", "").deadline(SECOND / 4))
+                            .await;
+                        host.environment.sleep(SECOND / 10).await;
+                    }
+                },
+            );
+            sim.inject(&trial.faults, trial.fault_duration)?;
+            sim.run_for(4 * SECOND)?;
+            Ok(sim.fingerprint())
+        })
+    };
+    run(Defect::None, true).unwrap();
+    for (defect, calls, part) in [
+        (Defect::None, false, "has shown nothing"),
+        (Defect::Fails, true, "all calls fail"),
+        (Defect::CannotAcquire, true, "the lock file exists"),
+    ] {
+        assert_has(&run(defect, calls).unwrap_err().failure.reason, part);
     }
 }
 

@@ -71,7 +71,7 @@ fn a_hold_expires_after_its_time_also_if_its_timer_is_killed() {
             it.set_timer("expire", 15 * MINUTE)
         })
     };
-    let outcome = under("kill at before-commit timer k/expire #1 for 50ms").explore(
+    let outcome = under("kill at before-commit timer k/expire #1 for 50ms").run(
         || (),
         app,
         async |cluster, _| {
@@ -108,7 +108,7 @@ fn a_skip_stops_for_each_cron_time_sleep_and_delayed_message() {
             it.start_job("dunning");
         })
     };
-    let outcome = calm().explore(
+    let outcome = calm().run(
         || (),
         app,
         async |cluster, _| {
@@ -162,7 +162,7 @@ fn settling_follows_long_backoffs_and_warns_of_what_is_left() {
     };
     let outcome = under("kill at moment misspelt #1 for 1ms")
         .allow_differences()
-        .explore(
+        .run(
             || (),
             app,
             async |cluster, _| {
@@ -187,7 +187,7 @@ fn a_job_that_never_ends_gets_a_warning() {
     };
     let summary = calm()
         .allow_differences()
-        .explore(|| (), app, post_once)
+        .run(|| (), app, post_once)
         .unwrap();
     assert_has(
         &summary.to_string(),

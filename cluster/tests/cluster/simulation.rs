@@ -79,6 +79,7 @@ fn run(
     check
         .faults(faults.parse().unwrap())
         .run(|| (), rooms, test)
+        .map(drop)
 }
 
 fn request(method: &str, path: &str) -> Request<&'static str> {

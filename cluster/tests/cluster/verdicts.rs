@@ -234,9 +234,10 @@ fn a_panic_beside_tasks_of_tokio_that_wake_each_other_names_its_seed() {
             panic_in_a_task(number);
         };
         let check = Check::new(7..8).fault_duration(Duration::ZERO);
-        return check
+        check
             .run(|| (), move |_| numbers(Kind::new("k"), spawn), post_once)
             .unwrap();
+        return;
     }
     let child = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", std::thread::current().name().unwrap()])

@@ -309,6 +309,8 @@ impl Builder {
     /// Returns as soon as the node runs. It joins the cluster in the background: [`Cluster::operational`] waits for
     /// that.
     ///
+    /// In a `#[tokio::test(start_paused = true)]`, the node follows the paused clock and starts no thread.
+    ///
     /// # Errors
     ///
     /// [`StartError::Config`] lists all invalid settings. The other variants report a transport that does not start, an unusable
@@ -317,7 +319,14 @@ impl Builder {
     /// # Cancel safety
     ///
     /// Not cancel safe: if the future is dropped, the transport may have been started and the data directory locked.
-    pub async fn start(mut self) -> Result<Cluster, StartError> {
+    pub async fn start(self) -> Result<Cluster, StartError> {
+        match crate::runtime::Environment::for_paused_clock() {
+            Some(environment) => environment.scope(self.start_here()).await,
+            None => self.start_here().await,
+        }
+    }
+
+    async fn start_here(mut self) -> Result<Cluster, StartError> {
         let hooks = std::mem::take(&mut self.parts.on_start);
         let cluster = driver::start(self.check().map_err(StartError::Config)?).await?;
         for hook in hooks {

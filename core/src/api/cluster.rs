@@ -7,16 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use funk_history::copies::Reader;
 use tokio::sync::{broadcast, oneshot};
 
 use super::guard::ShardGuard;
 pub use super::handle::Cluster;
 use super::shutdown;
+use crate::node::leadership;
 use crate::node::rpc::cordon::{self, CordonError};
 use crate::node::rpc::weights::{self, WeightsError};
 use crate::node::rpc::{orders, proposals};
 use crate::node::{Command, Ending, routing};
-use crate::raft::Urgency;
 use crate::raft::combined_state::application_entry;
 use crate::storage::StorageError;
 use crate::telemetry::simulated;
@@ -294,6 +295,8 @@ impl Cluster {
     /// An entry has at most [`MAX_APP_ENTRY_BYTES`](crate::limits::MAX_APP_ENTRY_BYTES). For writes that belong to a
     /// shard use [`ShardGuard::propose`], which rejects them if the shard has changed its owner.
     ///
+    /// Inside [`Leadership::run`](crate::Leadership::run), the entry is applied before the next leader's task begins, or never.
+    ///
     /// # Errors
     ///
     /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied, now or later. After any other
@@ -303,10 +306,19 @@ impl Cluster {
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        let entry = bytes.into();
-        let trace = simulated::begin_proposal(None, &entry);
+        self.propose_as(bytes.into(), Reader::BYTES).await
+    }
+
+    /// [`propose`](Self::propose) for an entry that `reader` can show in a simulation.
+    pub(super) async fn propose_as(
+        &self,
+        entry: Bytes,
+        reader: Reader,
+    ) -> Result<Proposed, ProposeError> {
+        let trace = simulated::begin_proposal(None, &entry, reader);
         let entry = application_entry(entry);
-        let propose = proposals::propose(&self.node, None, entry, Urgency::Immediate);
+        let propose =
+            proposals::propose_in(&self.node, leadership::term_of_task(&self.node), entry);
         let result = self.node.environment.scope(propose).await;
         simulated::end_proposal(&trace, &result);
         result

@@ -5,6 +5,7 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod endpoints;
 pub(crate) mod fenced_dir;
+pub(crate) mod fenced_files;
 pub(crate) mod guard;
 pub(crate) mod handle;
 mod health;

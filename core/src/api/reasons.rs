@@ -1,7 +1,7 @@
 //! The library's errors as texts, so that `?` passes them on in a service and in its hooks.
 
 use super::fenced_dir::FencedError;
-use super::typed::AskError;
+use super::typed::{AskError, EntryError};
 use crate::types::call::{CallError, ProposeError};
 
 macro_rules! into_text {
@@ -14,4 +14,4 @@ macro_rules! into_text {
     )*};
 }
 
-into_text!(AskError, CallError, FencedError, ProposeError);
+into_text!(AskError, CallError, EntryError, FencedError, ProposeError);

@@ -230,7 +230,7 @@ pub trait Service: Send + Sync + 'static {
     /// Releases shards after their last request has ended, for example by saving their state. Does nothing by default.
     ///
     /// No guard on the shards is in use any more. No other node serves them before this returns, unless this node becomes
-    /// unreachable and its lease expires first. It does not run after a crash or [`Cluster::stop`].
+    /// unreachable and its lease expires first. [`OwnedShard::may_have_moved`] tells whether that has happened. It does not run after a crash or [`Cluster::stop`].
     fn release(
         &self,
         cluster: Cluster,
@@ -343,6 +343,13 @@ pub trait Service: Send + Sync + 'static {
     fn message_names(&self) -> Vec<&'static str> {
         Vec::new()
     }
+
+    /// Shows the typed message with this name, or its reply, for the reports of simulations.
+    #[doc(hidden)]
+    fn show_message(&self, name: &str, is_reply: bool, bytes: &[u8]) -> Option<String> {
+        let _ = (name, is_reply, bytes);
+        None
+    }
 }
 
 /// [`Service`] as a trait object.
@@ -365,6 +372,9 @@ pub(crate) trait ErasedService: Send + Sync {
     fn resumes(&self) -> bool;
     fn messages(&self) -> Vec<&'static str> {
         Vec::new()
+    }
+    fn show(&self, _name: &str, _is_reply: bool, _bytes: &[u8]) -> Option<String> {
+        None
     }
 }
 
@@ -402,6 +412,10 @@ impl<S: Service> ErasedService for S {
 
     fn messages(&self) -> Vec<&'static str> {
         self.message_names()
+    }
+
+    fn show(&self, name: &str, is_reply: bool, bytes: &[u8]) -> Option<String> {
+        self.show_message(name, is_reply, bytes)
     }
 }
 

@@ -251,6 +251,8 @@ pub struct LeaseView {
 pub struct Routes {
     /// The committed map.
     pub map: Arc<ShardMap>,
+    /// What is added to a log index to make an epoch (rule P7). `None` before the first map, when it may still change.
+    pub epoch_base: Option<Epoch>,
     /// Index of the pending proposal, if there is one.
     pub pending: Option<LogIndex>,
     /// The leader, if known.

@@ -649,6 +649,7 @@ impl Engine {
         let leaving = leaving.map(|(node, _)| node.clone()).collect();
         self.outputs.push_back(Output::Routes(Routes {
             map: self.committed.clone(),
+            epoch_base: (self.committed.shards() > 0).then_some(self.epochs_after),
             pending: self.pending.as_ref().map(|pending| pending.map.index()),
             leader: self.leader.clone(),
             leader_term: self.leadership.term,

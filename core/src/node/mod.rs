@@ -10,8 +10,10 @@ pub(crate) mod driver;
 pub mod extension;
 mod failed_hooks;
 pub(crate) mod follow;
+pub(crate) mod leadership;
 pub(crate) mod moves;
 pub(crate) mod progress;
+mod releasing;
 pub(crate) mod routing;
 pub(crate) mod rpc;
 pub(crate) mod saving;
@@ -111,6 +113,7 @@ pub(crate) struct Node {
     pub(crate) proposals: Semaphore,
     pub(crate) open_writes: OpenWrites,
     pub(crate) barriers: Barriers,
+    pub(crate) led_term: Mutex<Option<leadership::LedTerm>>,
     pub(crate) counters: SharedCounters,
     pub(crate) metrics: Metrics,
     /// Recent changes of the shard map.

@@ -350,7 +350,13 @@ impl Shared {
             if self.progress.is_closed() {
                 return Ok(());
             }
-            let response = guarded("apply", || state.apply(entry.as_applied()))??;
+            let applied = guarded("apply", || state.apply(entry.as_applied()));
+            let response = applied.map_err(|error| {
+                io::Error::other(format!(
+                    "{error}, at entry {}; start the node with a release that can apply this entry",
+                    entry.index
+                ))
+            })??;
             let now = self.environment.now();
             if now >= published_at + NOTIFY_INTERVAL {
                 published_at = now;

@@ -35,6 +35,7 @@ mod abandonment;
 pub(crate) mod dns;
 mod essential;
 pub(crate) mod raft;
+mod raft_log;
 mod spawn_on_drop;
 pub(crate) mod standby;
 mod time_slice;
@@ -148,6 +149,28 @@ impl Environment {
     /// Its clock starts at `offset` and runs at `rate` times tokio's clock (1.01: 1 % fast). Call this inside the
     /// runtime whose clock the simulation steps.
     pub fn simulated(seed: u64, rate: f64, offset: Duration) -> Self {
+        Self::on_tokio_clock(seed, rate, offset, Some(Gate::default()))
+    }
+
+    /// The environment for a node in a test that has paused tokio's clock, or `None` if that is not the case.
+    ///
+    /// Such a clock jumps whenever all tasks wait. So the node must follow it, and must wait for no thread.
+    pub(crate) fn for_paused_clock() -> Option<Self> {
+        let system = Self::current();
+        if system.is_simulated() {
+            return None;
+        }
+        // Tokio has no public way to ask.
+        let (before, real) = (tokio::time::Instant::now(), std::time::Instant::now());
+        while std::time::Instant::now() == real {}
+        (tokio::time::Instant::now() == before).then(|| {
+            let own = Self::on_tokio_clock(system.next_seed(), 1.0, Duration::ZERO, None);
+            own.set_wall(system.wall_nanos());
+            own
+        })
+    }
+
+    fn on_tokio_clock(seed: u64, rate: f64, offset: Duration, gate: Option<Gate>) -> Self {
         assert!(rate > 0.0, "a clock's rate must be positive, not {rate}");
         Self::of(World {
             seeds: AtomicU64::new(seed),
@@ -158,7 +181,7 @@ impl Environment {
                 lead_nanos: AtomicU64::new(0),
                 wall_nanos: AtomicU64::new(offset.as_nanos() as u64),
             },
-            gate: Some(Gate::default()),
+            gate,
             pace: OnceLock::new(),
             names: OnceLock::new(),
             raft_pace: AtomicU32::new(TimeoutScale::GIVEN.hundredths()),
@@ -297,6 +320,7 @@ impl Environment {
 
     /// Sleeps for a time span by this node's clock.
     pub fn sleep(&self, span: Duration) -> tokio::time::Sleep {
+        funk_history::trace::sleeps(span);
         on_local_reactor(|| tokio::time::sleep(self.true_span(span)))
     }
 

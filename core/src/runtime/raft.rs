@@ -212,7 +212,8 @@ impl AsyncRuntime for NodeRuntime {
     {
         let environment = Environment::current();
         let (sender, output) = oneshot::channel();
-        let gated = environment.gated(future.map(|output| drop(sender.send(output))).boxed());
+        let future = future.map(|output| drop(sender.send(output))).boxed();
+        let gated = environment.gated(super::raft_log::without_heartbeats(future));
         let task = super::CURRENT.scope(environment.clone(), gated);
         tokio::spawn(environment.adopt(task.boxed()));
         output

@@ -1,29 +1,18 @@
 //! Reports a program's calls and proposals to a simulation on the same thread. In production each costs one read of a thread-local
 //! variable.
 
+use funk_history::copies::{Part, Reader};
 use funk_history::trace::{self, Activity, Called, Handler, Source, Stage, Trace};
 
 use crate::types::call::{Answer, CallError, ProposeError, Proposed, Request, Target};
 use crate::types::ids::{Epoch, ShardId};
 
-/// How much of a body or an entry the timeline shows.
-const MAX_QUOTED_BYTES: usize = 60;
 /// Carries the requests that `funk-http` forwards. Those are reported as routes.
 const HTTP_SERVICE: &str = "http";
 
 /// Whether a service belongs to another crate of this library, which reports its handlers itself.
 pub(crate) fn is_of_library(service: &str) -> bool {
     service.starts_with("funk.")
-}
-
-/// The start of these bytes, as a byte string.
-pub(crate) fn quoted(bytes: &[u8]) -> String {
-    match bytes.split_at_checked(MAX_QUOTED_BYTES) {
-        Some((start, [_, ..])) => {
-            format!("\"{}\"... ({} bytes)", start.escape_ascii(), bytes.len())
-        }
-        _ => format!("\"{}\"", bytes.escape_ascii()),
-    }
 }
 
 /// A call, from its caller's side.
@@ -56,10 +45,14 @@ impl Call {
 }
 
 /// Reports that an entry is proposed, under the guard of a shard if there is one.
-pub(crate) fn begin_proposal(guard: Option<(ShardId, Epoch)>, entry: &[u8]) -> Trace {
+pub(crate) fn begin_proposal(
+    guard: Option<(ShardId, Epoch)>,
+    entry: &[u8],
+    reader: Reader,
+) -> Trace {
     Trace::begin(|| Activity {
         shards: Vec::from_iter(guard.map(|(shard, epoch)| (shard.0, Some(epoch.0)))),
-        detail: format!("with {}", quoted(entry)),
+        detail: format!("with {}", reader.show(Part::Entry, entry)),
         ..Handler::new(Source::Proposal, "", "").on(b"", 1)
     })
 }

@@ -126,6 +126,16 @@ declare_mutants! {
     EpochNotRaised = "epoch-not-raised",
     /// A new cluster's epochs start with its log, regardless of those that earlier clusters issued (rule P7).
     EpochsBeginAnew = "epochs-begin-anew",
+    /// A leader's task begins before its node has applied the entries of earlier terms (rule P9).
+    LeaderReadsStaleCopy = "leader-reads-stale-copy",
+    /// A leader's token is its term, which begins again in a new cluster (rule P9).
+    LeaderTokenBeginsAnew = "leader-token-begins-anew",
+    /// The proposal of a leader's task goes to the next leader (rule P9).
+    DeposedLeaderProposes = "deposed-leader-proposes",
+    /// A `release` hook takes its shards for this node's after the lease has expired (rule S9).
+    LateReleaseIsExclusive = "late-release-is-exclusive",
+    /// A voter with a slow disk keeps its vote while nothing is written (rule M26).
+    IdleSlowDiskVotes = "idle-slow-disk-votes",
     /// Tags are never pulled.
     TagPullOff = "tag-pull-off",
     /// A node that was declared dead does not renew its identity.

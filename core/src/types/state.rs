@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 
 use bytes::Bytes;
+use funk_history::copies::Reader;
 
 use super::ids::{Epoch, LogIndex, ShardId};
 
@@ -30,6 +31,9 @@ pub struct RestoreError(pub String);
 ///
 /// It must depend on the entries alone: not on a clock, on randomness, or on the node it runs on. Non-members have no
 /// copy.
+///
+/// [`Replicated`](crate::typed::Replicated) implements it for a type of yours, with typed entries. Implement it yourself if you need
+/// another encoding, or a snapshot that is written in the background.
 ///
 /// # Reading the state
 ///
@@ -107,6 +111,12 @@ pub trait ReplicatedState: Send + 'static {
 
     /// Replaces the whole state with that of a snapshot.
     fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError>;
+
+    /// Shows and compares its bytes, for the reports of simulations.
+    #[doc(hidden)]
+    fn reader(&self) -> Reader {
+        Reader::BYTES
+    }
 }
 
 type Write = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
@@ -138,6 +148,17 @@ impl SnapshotWriter {
     /// If it fails, the error is logged, and another snapshot is begun some thousand entries later.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
         Self(Source::Later(Box::new(write)))
+    }
+
+    /// Runs the writer, for a simulation.
+    ///
+    /// # Errors
+    ///
+    /// That of the writer.
+    #[doc(hidden)]
+    pub fn into_bytes(self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.write_to(&mut bytes).map(|()| bytes)
     }
 
     pub(crate) fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {

@@ -56,6 +56,8 @@ pub(super) enum Phase {
     DuringProposal,
     /// A write is on its way to the mock of an outside store.
     DuringWrite,
+    /// The same two, outside any call or hook.
+    DuringTask,
     /// The node has just become the leader.
     AfterElection,
     /// The program has marked it.
@@ -78,6 +80,7 @@ impl Phase {
             Self::AfterHook => ("after", 0.15),
             Self::DuringProposal => ("during", 0.3),
             Self::DuringWrite => ("during", 0.8),
+            Self::DuringTask => ("during", 0.8),
             Self::AfterElection => ("after-election", 0.3),
             Self::Marked => ("moment", 0.7),
         }
@@ -102,6 +105,7 @@ impl Phase {
                 | Self::AfterHook
                 | Self::DuringProposal
                 | Self::DuringWrite
+                | Self::DuringTask
                 | Self::AfterElection
         );
         match theme {
@@ -209,7 +213,12 @@ impl Aim {
             return None;
         }
         // Mostly the first visit, because there may be no second.
-        if u64::from(target.visit) < random.pick(&[1, 1, 1, 1, 1, 2, 3, 6]) {
+        // A task's first action often finds nothing that it could harm. A run lasts for three of its periods.
+        let first_visits: &[u64] = match phase {
+            Phase::DuringTask => &[1, 1, 2],
+            _ => &[1, 1, 1, 1, 1, 2, 3, 6],
+        };
+        if u64::from(target.visit) < random.pick(first_visits) {
             return None;
         }
         let kind = random.pick(phase.kinds(Theme::of(self.seed?)));

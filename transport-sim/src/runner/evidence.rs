@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::copies::Copies;
 use super::recording::{warn, with};
+use super::timeline::Topic;
 
 /// A call that is cut off after this time, without a fault, has hung. A shorter one may only have had a short deadline.
 const MIN_HANG: Duration = Duration::from_secs(1);
 /// Fewer errors in a row may be what the test has asked for.
 const MIN_ERRORS: u64 = 3;
-/// The copies of a replicated state are compared for so many of the latest entries.
-const MAX_COPIES: usize = 1_000;
-/// How much of each copy a report shows.
-const MAX_SHOWN_BYTES: usize = 200;
+/// Each may name another value.
+const MAX_DEFECTS: usize = 1_000;
 
 #[derive(Default)]
 pub(crate) struct Evidence {
@@ -28,9 +28,7 @@ pub(crate) struct Evidence {
     hung: BTreeMap<String, String>,
     /// The errors that no fault can cause.
     defects: BTreeSet<String>,
-    /// By the index of an entry: the first node that has applied it, and that node's snapshot afterwards.
-    copies: BTreeMap<u64, (String, Vec<u8>)>,
-    have_copies_differed: bool,
+    pub(crate) copies: Copies,
 }
 
 #[derive(Default)]
@@ -89,33 +87,6 @@ impl Evidence {
         }
     }
 
-    /// Describes the first difference between two copies.
-    fn compare(&mut self, node: String, index: u64, snapshot: Vec<u8>) -> Option<String> {
-        let Some((other, expected)) = self.copies.get(&index) else {
-            self.copies.insert(index, (node, snapshot));
-            if self.copies.len() > MAX_COPIES {
-                self.copies.pop_first();
-            }
-            return None;
-        };
-        if have_same_bytes(expected, &snapshot)
-            || std::mem::replace(&mut self.have_copies_differed, true)
-        {
-            return None;
-        }
-        let shown = |bytes: &[u8]| {
-            bytes[..bytes.len().min(MAX_SHOWN_BYTES)]
-                .escape_ascii()
-                .to_string()
-        };
-        Some(format!(
-            "the copies of the replicated state differ\nafter entry {index}, {other} had \"{}\" and {node} has \"{}\"\n`apply` must depend \
-             only on the entries, and `restore` must replace the whole state",
-            shown(expected),
-            shown(&snapshot)
-        ))
-    }
-
     fn problems(&self) -> Vec<String> {
         let is_idle = self.served.calls + self.recorded.calls == 0 && !self.has_written;
         let idle = is_idle.then(|| {
@@ -134,30 +105,15 @@ impl Evidence {
     }
 }
 
-/// The order does not count, because that of a hash table differs between nodes.
-fn have_same_bytes(one: &[u8], other: &[u8]) -> bool {
-    let counts = |bytes: &[u8]| {
-        let mut counts = [0_u32; 256];
-        bytes
-            .iter()
-            .for_each(|byte| counts[usize::from(*byte)] += 1);
-        counts
-    };
-    one == other || counts(one) == counts(other)
-}
-
-/// Records an error that no fault can cause. It fails the check of a service, and is a warning in any other test.
+/// Records an error that no fault can cause. It fails the run.
 pub(super) fn add_defect(text: String) {
-    warn(&text.replace('\n', "; "));
-    with(|run| run.evidence.defects.insert(text));
-}
-
-pub(super) fn add_copy(index: u64, snapshot: Vec<u8>) {
-    let difference = with(|run| {
-        run.evidence
-            .compare(run.runtimes.running_node()?, index, snapshot)
+    with(|run| {
+        if !run.evidence.defects.contains(&text) && run.evidence.defects.len() < MAX_DEFECTS {
+            let line = text.lines().take(2).collect::<Vec<_>>().join(": ");
+            run.push(run.runtimes.running_node(), Topic::Fault, "", line);
+            run.evidence.defects.insert(text);
+        }
     });
-    difference.flatten().into_iter().for_each(add_defect);
 }
 
 /// Tells the run whether the cluster has recovered, and no further fault may come.
@@ -166,9 +122,11 @@ pub fn set_calm(is_calm: bool) {
     with(|run| run.evidence.is_calm = is_calm);
 }
 
-/// The reasons why the run has not shown that its service works. Call it after the test.
-#[doc(hidden)]
-pub fn service_problems() -> Vec<String> {
+/// The errors that no fault can cause, and for a service on the core the reasons why it has not been shown to work. Call it after the test.
+pub(crate) fn problems(is_service: bool) -> Vec<String> {
+    if !is_service {
+        return with(|run| Vec::from_iter(run.evidence.defects.clone())).unwrap_or_default();
+    }
     let is_untried = |served: &Outcomes| served.successes > 0 && served.calm_successes == 0;
     if with(|run| is_untried(&run.evidence.served)) == Some(true) {
         warn(

@@ -1,17 +1,19 @@
 //! Follows the program's handlers: writes what they do to the timeline, counts them, and offers their moments to the [aim](super::aim).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::Duration;
 
 use funk::runtime::Environment;
+use funk_history::copies::Application;
 use funk_history::trace::{self, Activity, Called, Handler, Hold, Source, Stage};
 
 use super::aim::{Phase, hold, label};
-use super::evidence::{add_copy, add_defect};
+use super::evidence::add_defect;
 use super::recording::{Recording, with};
 use super::summary::is_of_core;
-use super::timeline::{ALL_SHARDS, Topic};
+use super::timeline::{ALL_SHARDS, Subject, TASK, Topic};
+use super::{copies, tasks};
 use crate::fault_list::{Fault, Kind};
 
 /// Of a state or an error in the timeline.
@@ -42,8 +44,8 @@ struct Running {
     begun: Duration,
     /// Whether it began after the cluster had recovered.
     began_calm: bool,
-    /// The shards that its lines concern.
-    shards: Vec<u32>,
+    /// What its lines concern.
+    subject: Subject,
 }
 
 impl Handlers {
@@ -52,18 +54,21 @@ impl Handlers {
         BTreeSet::from_iter(labels).into_iter().collect()
     }
 
-    /// The key and the shards of the activity whose code is running.
-    pub(super) fn current_subject(&self) -> (String, Vec<u32>) {
+    /// That of the activity whose code is running.
+    pub(super) fn current_subject(&self) -> Subject {
         let current = self.running.get(&self.current);
-        current.map_or_else(Default::default, |it| {
-            (it.activity.key.clone(), it.shards.clone())
-        })
+        current.map(|it| it.subject.clone()).unwrap_or_default()
+    }
+
+    fn current_source(&self) -> Option<Source> {
+        Some(self.running.get(&self.current)?.activity.handler.source)
     }
 
     /// The final export of an idle shard is not dangerous, because the copy that was sent earlier is current.
     fn enter_hook(&mut self, hook: &Running) -> Phase {
         let mut take_changes = || {
-            hook.shards
+            hook.subject
+                .shards
                 .iter()
                 .any(|shard| self.changed_shards.remove(shard))
         };
@@ -82,10 +87,10 @@ impl Handlers {
         })
     }
 
-    /// The key of the activity that began last, if a fault is aimed at it.
-    pub(crate) fn key_of_latest_if_hit(&self) -> Option<String> {
+    /// The subject of the activity that began last, if a fault is aimed at it.
+    pub(crate) fn latest_if_hit(&self) -> Option<Subject> {
         let latest = self.running.get(&self.begun)?;
-        latest.is_target.then(|| latest.activity.key.clone())
+        latest.is_target.then(|| latest.subject.clone())
     }
 }
 
@@ -120,8 +125,14 @@ impl trace::Observer for Observer {
         add_defect(text);
     }
 
-    fn copy(&self, index: u64, snapshot: Vec<u8>) {
-        add_copy(index, snapshot);
+    fn applied(&self, application: Application) {
+        copies::compare(application);
+    }
+
+    fn sleeps(&self, span: Duration) {
+        if with(|run| run.handlers.current_source()) == Some(Some(Source::Task)) {
+            tasks::note_sleep(span);
+        }
     }
 
     fn called(&self, key: String, outcome: Called) {
@@ -148,22 +159,47 @@ impl trace::Observer for Observer {
 }
 
 impl Recording {
-    fn begin_activity(&mut self, mut activity: Activity) -> Option<u64> {
+    fn begin_activity(&mut self, activity: Activity) -> Option<u64> {
         let node = self.runtimes.running_node()?;
-        let label = label(&self.coverage.identify(&activity));
-        self.coverage.counts(&label).runs += 1;
+        let mut name = self.coverage.identify(&activity);
         let source = activity.handler.source;
-        let mut shards = Vec::from_iter(activity.shards.iter().map(|(shard, _)| *shard));
-        let mut moved_from = None;
+        let mut subject = Subject {
+            key: activity.key.clone(),
+            row: String::new(),
+            shards: Vec::from_iter(activity.shards.iter().map(|(shard, _)| *shard)),
+        };
+        let (mut moved_from, mut topic, mut is_of_task) = (None, Topic::Handler, false);
         match source {
             Source::Proposal | Source::Write => {
-                // They belong to the call or the hook that makes them, if there is one.
-                let (key, of_caller) = self.handlers.current_subject();
-                if !key.is_empty() || !of_caller.is_empty() {
-                    (activity.key, shards) = (key, of_caller);
+                // Tasks and hooks act rarely. With moments of their own, they are hit as often as calls are.
+                match self.handlers.current_source() {
+                    None | Some(Source::Task) if self.tasks.runs_on(&node) => {
+                        name += &format!(" of task {}", activity.key);
+                        (subject.key, is_of_task) = (TASK.to_owned(), true);
+                    }
+                    None => {}
+                    Some(caller) => {
+                        name += if caller == Source::Hook {
+                            " of hook"
+                        } else {
+                            ""
+                        };
+                        subject = self.handlers.current_subject();
+                    }
+                }
+                if source == Source::Write {
+                    (subject.row, topic) = (activity.key.clone(), Topic::Write);
+                    self.writes = hash((self.writes, &activity.detail));
                 }
             }
-            Source::Hook if activity.handler.name == "restore" => shards.push(ALL_SHARDS),
+            Source::Task => {
+                subject.key = TASK.to_owned();
+                self.tasks.note_begin(self.now);
+            }
+            Source::Hook if activity.handler.name == "restore" => {
+                subject.shards.push(ALL_SHARDS);
+                topic = Topic::Restore;
+            }
             _ if activity.key.is_empty() => {}
             _ => {
                 let previous = self
@@ -173,9 +209,12 @@ impl Recording {
                 moved_from = previous.filter(|previous| *previous != node);
             }
         }
+        let label = label(&name);
+        self.coverage.counts(&label).runs += 1;
         let text = describe_begin(&activity, moved_from.as_deref());
         let phase = match (moved_from, source) {
-            (_, Source::Hook) => None,
+            _ if is_of_task => Some(Phase::DuringTask),
+            (_, Source::Hook | Source::Task) => None,
             (_, Source::Step) => Some(Phase::DuringAction),
             (_, Source::Proposal) => Some(Phase::DuringProposal),
             (_, Source::Write) => Some(Phase::DuringWrite),
@@ -189,15 +228,16 @@ impl Recording {
             is_target: false,
             begun: self.now,
             began_calm: self.evidence.is_calm,
-            shards,
+            subject,
         };
-        self.describe(&running, Topic::Handler, &text);
+        self.describe(&running, topic, &text);
         self.handlers.begun += 1;
         let number = self.handlers.begun;
         self.handlers.running.insert(number, running);
         // The handler is not held, so the fault finds it where it first waits.
-        if let Some(phase) = phase {
-            self.visit(number, phase);
+        let fault = phase.and_then(|phase| self.visit(number, phase));
+        if is_of_task {
+            self.tasks.note_action(self.now, fault.is_some());
         }
         Some(number)
     }
@@ -233,7 +273,7 @@ impl Recording {
                 let phase = match running.activity.handler.source {
                     Source::Step => Phase::AfterAction,
                     Source::Service => {
-                        self.handlers.changed_shards.extend(&running.shards);
+                        self.handlers.changed_shards.extend(&running.subject.shards);
                         Phase::BeforeReply
                     }
                     Source::Hook => Phase::AfterHook,
@@ -312,20 +352,18 @@ impl Recording {
     }
 
     fn describe(&mut self, running: &Running, topic: Topic, text: &str) {
-        let Activity { handler, key, .. } = &running.activity;
+        let handler = &running.activity.handler;
         let text = match is_of_core(handler.source) {
             true => format!("{} {text}", running.label),
             false => format!("{} {} {text}", handler.source, handler.name),
         };
-        let (node, shards) = (Some(running.node.clone()), running.shards.clone());
-        self.push_for_shards(
-            node,
-            topic,
-            key,
-            shards,
-            text.replace(char::is_control, " "),
-        );
+        let (node, subject) = (Some(running.node.clone()), running.subject.clone());
+        self.push_about(node, topic, subject, text.replace(char::is_control, " "));
     }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
 fn describe_begin(activity: &Activity, moved_from: Option<&str>) -> String {
@@ -350,11 +388,11 @@ fn describe_begin(activity: &Activity, moved_from: Option<&str>) -> String {
 }
 
 /// A long text ends with its hash, so that two runs still differ in the line in which their states do.
-fn shortened(text: &str) -> String {
+pub(super) fn shortened(text: &str) -> String {
     if text.len() <= MAX_TEXT_BYTES {
         return text.to_owned();
     }
-    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(text) as u32;
+    let hash = hash(text) as u32;
     format!(
         "{}... (hash {hash:08x})",
         &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]

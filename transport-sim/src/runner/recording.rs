@@ -13,7 +13,9 @@ use super::aim::Aim;
 use super::evidence::Evidence;
 use super::handlers::{Handlers, Observer};
 use super::summary::Coverage;
-use super::timeline::{Event, Timeline, Topic, WARNING};
+use super::tasks::Tasks;
+use super::timeline::{Event, Subject, Timeline, Topic, WARNING};
+use crate::Failure;
 use crate::runtimes::Runtimes;
 use crate::simulation::is_killed;
 
@@ -37,6 +39,11 @@ pub(crate) struct Recording {
     pub(crate) timeline: Timeline,
     pub(crate) handlers: Handlers,
     pub(crate) evidence: Evidence,
+    pub(crate) tasks: Tasks,
+    /// A hash of the writes that were sent to the mock of a store.
+    pub(super) writes: u64,
+    /// The failure that a cluster has found when it was dropped.
+    pub(crate) verdict: Option<Failure>,
     pub(super) coverage: Coverage,
     pub(crate) aim: Aim,
     /// The panics during the run on threads that may be the program's.
@@ -71,29 +78,31 @@ impl Recording {
     }
 
     pub(crate) fn push(&mut self, node: Option<String>, topic: Topic, key: &str, text: String) {
-        self.push_for_shards(node, topic, key, Vec::new(), text);
+        let subject = Subject {
+            key: key.to_owned(),
+            ..Subject::default()
+        };
+        self.push_about(node, topic, subject, text);
     }
 
-    /// Adds a line with the key and the shards of the activity whose code is running, if there is one.
+    /// Adds a line about the subject of the activity whose code is running, if there is one.
     pub(super) fn push_in_activity(&mut self, node: Option<String>, topic: Topic, text: String) {
-        let (key, shards) = self.handlers.current_subject();
-        self.push_for_shards(node, topic, &key, shards, text);
+        self.push_about(node, topic, self.handlers.current_subject(), text);
     }
 
-    pub(super) fn push_for_shards(
+    pub(crate) fn push_about(
         &mut self,
         node: Option<String>,
         topic: Topic,
-        key: &str,
-        shards: Vec<u32>,
+        Subject { key, row, shards }: Subject,
         text: String,
     ) {
-        let (at, key) = (self.now, key.to_owned());
         let event = Event {
-            at,
+            at: self.now,
             node,
             topic,
             key,
+            row,
             shards,
             text,
         };

@@ -84,7 +84,7 @@ impl Run {
             ..Recording::default()
         };
         recording.aim.seed = aims.then_some(trial.seed);
-        let (result, recording) =
+        let (result, mut recording) =
             recording.record(|| catch_unwind(AssertUnwindSafe(|| test(trial))));
         panics::set_quiet(false);
         let result = result.unwrap_or_else(|panic| {
@@ -96,6 +96,10 @@ impl Run {
                 at: recording.now,
                 reason: own_panics.take().unwrap_or_default(),
             })
+        });
+        let result = result.and_then(|fingerprint| match recording.verdict.take() {
+            Some(failure) => Err(failure),
+            None => Ok(fingerprint ^ recording.writes),
         });
         Self { result, recording }
     }

@@ -70,6 +70,7 @@ pub struct Runner {
     varies_machines: bool,
     adds_hand_overs: bool,
     compares_runs: bool,
+    shrinks: bool,
     faults: Option<Faults>,
     nodes: u8,
     fault_duration: Duration,
@@ -119,6 +120,7 @@ impl Runner {
             varies_machines: false,
             adds_hand_overs: false,
             compares_runs: true,
+            shrinks: true,
             seeds: chosen.unwrap_or(seeds),
             faults: variable(FAULTS_VARIABLE, str::parse),
             nodes: 3,
@@ -174,7 +176,7 @@ impl Runner {
         }
     }
 
-    /// Gives seeds more planned moves and changes of leader, for a service on the core.
+    /// Gives seeds more planned moves and changes of leader, a joining node and cuts in one direction, for a service on the core.
     #[doc(hidden)]
     pub fn add_hand_overs(self) -> Self {
         Self {
@@ -191,24 +193,29 @@ impl Runner {
         }
     }
 
-    /// Calls `test` for each run. It returns the run's [fingerprint](crate::SimCluster::fingerprint), or fails by an error or a panic.
-    ///
-    /// # Errors
-    ///
-    /// The report of the lowest seed that fails.
-    pub fn run(
-        &self,
-        test: impl Fn(&Trial) -> crate::Result<u64> + Sync,
-    ) -> Result<(), Box<Report>> {
-        self.explore(&test).map(drop)
+    /// Runs each seed only once, to measure how often seeds find a bug.
+    #[doc(hidden)]
+    pub fn without_reruns(self) -> Self {
+        Self {
+            shrinks: false,
+            ..self.allow_differences()
+        }
     }
 
-    /// Like [`run`](Self::run), and returns what the seeds have covered.
+    /// Calls `test` for each run. It returns the run's [fingerprint](crate::SimCluster::fingerprint), or fails by an error or a panic.
+    /// Each cluster that it has made adds its [verdict](crate::SimCluster#the-verdict). Returns what the seeds have covered.
     ///
     /// # Errors
     ///
     /// The report of the lowest seed that fails, or of a condition of [`sometimes`](super::sometimes) that was never true.
-    pub fn explore(&self, test: &Test<'_>) -> Result<Summary, Box<Report>> {
+    pub fn run(
+        &self,
+        test: impl Fn(&Trial) -> crate::Result<u64> + Sync,
+    ) -> Result<Summary, Box<Report>> {
+        self.search(&test)
+    }
+
+    fn search(&self, test: &Test<'_>) -> Result<Summary, Box<Report>> {
         let summary = Mutex::new(Summary {
             seeds: self.seeds.start..self.seeds.start,
             ..Summary::default()
@@ -218,7 +225,7 @@ impl Runner {
         if let Some((_, mut finding)) =
             sweep.first_failure(|seed| self.try_seed(seed, test, &summary))
         {
-            if self.faults.is_none() && finding.is_repeatable {
+            if self.shrinks && self.faults.is_none() && finding.is_repeatable {
                 // The caller's thread may be inside a runtime, where no other can run.
                 let shrunk = std::thread::scope(|scope| {
                     scope.spawn(|| self.shrink(&mut finding, test)).join()
@@ -260,16 +267,6 @@ impl Runner {
         let mut report = Report::new(failure, Faults::default(), &Timeline::default());
         report.can_replay = false;
         Err(Box::new(report))
-    }
-
-    /// Runs one seed once, without a comparison, shrinking or a report. It measures how often seeds find a bug.
-    ///
-    /// # Errors
-    ///
-    /// The failure of that run.
-    #[doc(hidden)]
-    pub fn run_once(&self, seed: u64, test: &Test<'_>) -> crate::Result<u64> {
-        Run::of(&self.trial(seed), test, self.first_options()).result
     }
 
     fn is_replay(&self) -> bool {

@@ -144,7 +144,7 @@ impl Coverage {
 pub(super) fn is_of_core(source: Source) -> bool {
     matches!(
         source,
-        Source::Service | Source::Hook | Source::Proposal | Source::Write
+        Source::Service | Source::Hook | Source::Task | Source::Proposal | Source::Write
     )
 }
 

@@ -14,9 +14,13 @@ const MAX_KEYS: usize = 3;
 const CONTEXT: usize = 8;
 /// An excerpt has the last so many lines about faults.
 const MAX_FAULT_LINES: usize = 20;
+/// An excerpt has the last so many writes, failed writes and restores of a key, however long ago they were.
+const MAX_CHANGES: usize = 4;
 
 /// Begins the line of a warning, which an excerpt always has.
 pub(super) const WARNING: &str = "WARNING";
+/// The key of what the program does outside its calls and hooks.
+pub(super) const TASK: &str = "(task)";
 /// Among the shards of an event that concerns all of them.
 pub(super) const ALL_SHARDS: u32 = u32::MAX;
 
@@ -35,6 +39,20 @@ pub(crate) enum Topic {
     Error,
     /// A fault hits a handler.
     Hit,
+    /// A write is sent to the mock of a store.
+    Write,
+    /// A copy of the replicated state is restored.
+    Restore,
+}
+
+/// What a line of the timeline concerns.
+#[derive(Clone, Default)]
+pub(crate) struct Subject {
+    /// The key of a call or an entity, or [`TASK`]. Empty if there is none.
+    pub(super) key: String,
+    /// The key in the mock of a store. Empty if there is none.
+    pub(super) row: String,
+    pub(super) shards: Vec<u32>,
 }
 
 pub(super) struct Event {
@@ -44,6 +62,7 @@ pub(super) struct Event {
     pub(super) topic: Topic,
     /// Empty if it concerns no key.
     pub(super) key: String,
+    pub(super) row: String,
     pub(super) shards: Vec<u32>,
     pub(super) text: String,
 }
@@ -90,17 +109,22 @@ impl Timeline {
             .rev()
             .filter(|event| !event.key.is_empty());
         let mut seen = BTreeSet::new();
-        let all = keyed
-            .clone()
-            .map(|event| &*event.key)
-            .filter(|key| seen.insert(*key));
+        let all = self.events.iter().rev();
+        let all = all
+            .flat_map(|event| [&*event.key, &*event.row])
+            .filter(|key| !key.is_empty() && seen.insert(*key));
         let named = Vec::from_iter(all.filter(|key| mentions(message, key)).take(MAX_KEYS));
         if !named.is_empty() {
             return named;
         }
         seen.clear();
         let hit = keyed.clone().filter(|event| event.topic == Topic::Hit);
-        let likely = keyed.take(1).chain(hit).map(|event| &*event.key);
+        let task = keyed.clone().find(|event| event.key == TASK);
+        let likely = keyed
+            .take(1)
+            .chain(task)
+            .chain(hit)
+            .map(|event| &*event.key);
         likely
             .filter(|key| seen.insert(*key))
             .take(MAX_KEYS)
@@ -122,16 +146,32 @@ impl Timeline {
                 .events
                 .iter()
                 .find(|event| event.key == *key && !event.shards.is_empty());
+            let has_row = self.events.iter().any(|event| event.row == *key);
             let concerns_its_shard = |event: &Event| {
                 let mut shards = of_key.into_iter().flat_map(|it| [it.shards[0], ALL_SHARDS]);
-                event.key.is_empty() && shards.any(|shard| event.shards.contains(&shard))
+                // A hook writes the rows of many keys.
+                let is_other_row = has_row && !event.row.is_empty();
+                let is_of_hook = event.key.is_empty() && !is_other_row;
+                is_of_hook && shards.any(|shard| event.shards.contains(&shard))
             };
-            let own = find(&|event| event.key == *key || concerns_its_shard(event));
+            let own =
+                find(&|event| event.key == *key || event.row == *key || concerns_its_shard(event));
             let last = |topic| own.iter().rposition(|at| self.events[*at].topic == topic);
             // What is repeated after a fault takes longer than what led to it.
             let wrong = self
                 .wrong_at
                 .map(|time| own.partition_point(|at| self.events[*at].at <= time));
+            let is_change: [fn(&Event) -> bool; 4] = [
+                |event| event.topic == Topic::Write,
+                |event| event.topic == Topic::Write && event.key.is_empty(),
+                |event| event.topic == Topic::Error && !event.row.is_empty(),
+                |event| event.topic == Topic::Restore,
+            ];
+            for is_change in is_change {
+                let earlier = own[..wrong.unwrap_or(own.len())].iter().rev();
+                let changes = earlier.filter(|at| is_change(&self.events[**at]));
+                shown.extend(changes.take(MAX_CHANGES));
+            }
             let windows = match wrong {
                 Some(_) => vec![(4 * CONTEXT, wrong, 0)],
                 None => vec![
@@ -146,6 +186,10 @@ impl Timeline {
                     &own[centre.saturating_sub(before)..own.len().min(centre + after)]
                 }));
             }
+        }
+        if keys.iter().all(|key| *key == TASK) {
+            let restores = find(&|event| event.topic == Topic::Restore);
+            shown.extend(restores.into_iter().rev().take(MAX_CHANGES));
         }
         let skips = find(&|event| event.topic == Topic::Skip);
         for at in shown.clone() {

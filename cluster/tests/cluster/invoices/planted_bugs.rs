@@ -1,12 +1,13 @@
 //! The example `invoices` with one bug at a time, and how many seeds its test needs to find each.
 
-use funk_cluster::node::ShardId;
+use funk_cluster::Bytes;
 use funk_cluster::node::typed::Arrival;
-use funk_cluster::sim::runner::Sweep;
+use funk_cluster::node::{Applied, Epoch, FencedError, ReplicatedState, RestoreError, ShardId};
 use funk_cluster::sim::{Check, FencedStore};
 
 use super::simulation::test;
 use super::*;
+use crate::planted_in_core::{Outcome, Planted, assert_each_is_found, assert_few_seeds_suffice};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
@@ -22,51 +23,73 @@ enum Bug {
 
 const NOT_LINEARIZABLE: &str = "not linearizable";
 
-/// Each bug, and the failures that count as finding it.
-const BUGS: [(Bug, &[&str]); 8] = [
-    (
+const fn planted(bug: Bug, symptoms: &'static [&'static str]) -> Planted<Bug> {
+    let operations = &["call default/Next replies Ok((", "NextPeriod"];
+    Planted {
+        bug,
+        symptoms,
+        operations,
+    }
+}
+
+const BUGS: [Planted<Bug>; 8] = [
+    planted(
         Bug::WriteWithoutToken,
         &["stored number goes back", NOT_LINEARIZABLE],
     ),
-    (Bug::ReplyBeforeWrite, &[NOT_LINEARIZABLE]),
-    (Bug::FailedReadCountsAsZero, &[NOT_LINEARIZABLE]),
-    (Bug::StaleTransferredCopy, &[NOT_LINEARIZABLE]),
-    (Bug::CacheOutlivesItsShard, &[NOT_LINEARIZABLE]),
-    (Bug::LockReleasedBeforeWrite, &[NOT_LINEARIZABLE]),
-    (Bug::TaskOutlivesLeadership, &["periods, not 10"]),
-    (
+    planted(Bug::ReplyBeforeWrite, &[NOT_LINEARIZABLE]),
+    planted(Bug::FailedReadCountsAsZero, &[NOT_LINEARIZABLE]),
+    planted(Bug::StaleTransferredCopy, &[NOT_LINEARIZABLE]),
+    planted(Bug::CacheOutlivesItsShard, &[NOT_LINEARIZABLE]),
+    planted(Bug::LockReleasedBeforeWrite, &[NOT_LINEARIZABLE]),
+    planted(Bug::TaskOutlivesLeadership, &["periods, not 10"]),
+    planted(
         Bug::RestoreForgets,
         &["the period of", "copies of the replicated state differ"],
     ),
 ];
 
-struct FaultyDatabase(FencedStore<u64>, Bug);
+#[derive(Clone)]
+struct FaultyFiles(FencedStore, Bug);
 
-impl Database for FaultyDatabase {
-    async fn load(&self, key: &str, token: Epoch) -> Result<u64, String> {
-        match self.0.load(key, token).await {
-            Err(_) if self.1 == Bug::FailedReadCountsAsZero => Ok(0),
-            loaded => loaded,
+impl FencedFiles for FaultyFiles {
+    async fn read(&self, name: &str, token: Epoch) -> Result<Option<Vec<u8>>, FencedError> {
+        match FencedFiles::read(&self.0, name, token).await {
+            Err(_) if self.1 == Bug::FailedReadCountsAsZero => Ok(None),
+            read => read,
         }
     }
 
-    async fn save(&self, key: &str, token: Epoch, n: u64) -> Result<(), String> {
+    async fn write(
+        &self,
+        name: &str,
+        token: Epoch,
+        content: impl Into<Vec<u8>> + Send,
+    ) -> Result<(), FencedError> {
+        let (store, name, content) = (self.0.clone(), name.to_owned(), content.into());
         match self.1 {
-            Bug::WriteWithoutToken => Ok(self.0.write(key, None, n).await?),
+            Bug::WriteWithoutToken => {
+                let written = store.write(&name, None, content.into()).await;
+                written.map_err(|_| FencedError::Name(name))
+            }
             Bug::ReplyBeforeWrite => {
-                let (store, key) = (self.0.clone(), key.to_owned());
-                Environment::current().spawn(async move { store.save(&key, token, n).await });
+                let write = async move { FencedFiles::write(&store, &name, token, content).await };
+                Environment::current().spawn(write);
                 Ok(())
             }
-            _ => self.0.save(key, token, n).await,
+            _ => FencedFiles::write(&store, &name, token, content).await,
         }
+    }
+
+    async fn remove(&self, name: &str, token: Epoch) -> Result<(), FencedError> {
+        self.0.remove(name, token).await
     }
 }
 
 type Cache = Mutex<BTreeMap<String, u64>>;
 
 struct FaultyInvoices {
-    correct: Invoices<FaultyDatabase>,
+    correct: Invoices<FaultyFiles>,
     bug: Bug,
     closed: Mutex<BTreeMap<ShardId, Cache>>,
 }
@@ -113,7 +136,7 @@ impl Handle<Next> for FaultyInvoices {
     }
 }
 
-struct FaultyPeriod(Period, Bug);
+struct FaultyPeriod(Replicated<Period>, Bug);
 
 impl ReplicatedState for FaultyPeriod {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
@@ -132,19 +155,19 @@ impl ReplicatedState for FaultyPeriod {
     }
 }
 
-async fn lead_with(cluster: Cluster, bug: Bug) {
+async fn lead_with(cluster: Cluster, period: Replicated<Period>, bug: Bug) {
     if bug != Bug::TaskOutlivesLeadership {
-        return lead(cluster).await;
+        return lead(cluster, period).await;
     }
     cluster.wait_for_leadership().await;
-    begin_periods(&cluster).await;
+    begin_periods(&cluster, &period).await;
 }
 
-fn faulty_node(builder: Builder, store: &FencedStore<u64>, bug: Bug) -> Builder {
-    let (database, period) = (FaultyDatabase(store.clone(), bug), Period::default());
+fn faulty_node(builder: Builder, store: &FencedStore, bug: Bug) -> Builder {
+    let (files, period) = (FaultyFiles(store.clone(), bug), Replicated::default());
     let invoices = Typed::new(FaultyInvoices {
         correct: Invoices {
-            database,
+            files,
             period: period.clone(),
         },
         bug,
@@ -153,71 +176,40 @@ fn faulty_node(builder: Builder, store: &FencedStore<u64>, bug: Bug) -> Builder 
     builder
         .storage(Storage::dir("data/log"))
         .service(invoices.handles::<Next>().transfers_locked_state())
-        .state(FaultyPeriod(period, bug))
+        .state(FaultyPeriod(period.clone(), bug))
         .on_start(move |cluster| {
-            drop(Environment::current().spawn(lead_with(cluster.clone(), bug)))
+            drop(Environment::current().spawn(lead_with(cluster.clone(), period, bug)))
         })
 }
 
-/// The most seeds that one search tries. A search that finds nothing counts as one more.
-const MAX_SEEDS: u64 = 12;
-
-fn seeds_to_find((bug, symptoms): (Bug, &[&str]), first: u64) -> u64 {
-    let is_found = |count: &u64| {
-        let node = move |builder, store: &_| faulty_node(builder, store, bug);
-        let outcome =
-            Check::new(0..1).run_service_once(first + count - 1, FencedStore::default, node, test);
-        let Err(failure) = outcome else { return false };
-        let is_symptom = symptoms
-            .iter()
-            .any(|symptom| failure.reason.contains(symptom));
-        assert!(is_symptom, "{bug:?}: {failure}");
-        true
-    };
-    (1..=MAX_SEEDS).find(is_found).unwrap_or(MAX_SEEDS + 1)
+fn run(check: Check, bug: Bug) -> Outcome {
+    let node = move |builder, store: &_| faulty_node(builder, store, bug);
+    check.run_service(FencedStore::default, node, test)
 }
 
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
 fn each_bug_is_found() {
-    for bug in BUGS {
-        assert!(seeds_to_find(bug, 0) <= MAX_SEEDS, "{bug:?}");
-    }
+    assert_each_is_found(&BUGS, run);
 }
 
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
 fn a_race_between_calls_is_reported_without_a_fault() {
-    let node = |builder, store: &_| faulty_node(builder, store, Bug::LockReleasedBeforeWrite);
-    let report = Check::new(0..1)
-        .run_service(FencedStore::default, node, test)
-        .unwrap_err();
+    let report = run(Check::new(0..1), Bug::LockReleasedBeforeWrite).unwrap_err();
     assert!(report.faults.list.is_empty(), "{report}");
 }
 
 #[test]
 #[ignore = "long: .ci/full service"]
 fn long_the_median_search_finds_each_bug_within_3_seeds() {
-    let medians = BUGS.map(|bug| {
-        let counts = std::sync::Mutex::new(Vec::new());
-        Sweep::new(1..21).each(|search| {
-            let count = seeds_to_find(bug, search * 10_007);
-            counts.lock().unwrap().push(count);
-            true
-        });
-        let mut counts = counts.into_inner().unwrap();
-        counts.sort_unstable();
-        let median = (counts[9] + counts[10]) as f64 / 2.0;
-        println!("{:?}: median {median}, {counts:?}", bug.0);
-        median
-    });
-    assert!(medians.iter().all(|median| *median <= 3.0), "{medians:?}");
+    assert_few_seeds_suffice(&BUGS, run);
 }
 
 #[test]
 #[ignore = "long: .ci/full service"]
 fn long_the_correct_service_holds_for_300_seeds() {
-    let node = |builder, store: &FencedStore<u64>| node(builder, store.clone());
+    let node = |builder, store: &FencedStore| node(builder, store.clone());
     let summary = Check::new(0..300)
         .run_service(FencedStore::default, node, test)
         .unwrap();

@@ -129,7 +129,7 @@ async fn examine(cluster: &TestCluster, outside: &Outside) -> Vec<String> {
     findings.0.into_inner()
 }
 
-fn run(check: Check, bugs: Bugs) -> Result<(), Box<Report>> {
+fn run(check: Check, bugs: Bugs) -> crate::planted_in_core::Outcome {
     check.run(
         Outside::default,
         move |outside| app(outside, bugs.clone()),
@@ -184,20 +184,16 @@ fn long_the_correct_service_holds_for_300_seeds() {
 }
 
 /// Runs one seed with all bugs, and returns all messages. Each bug has a symptom of its own, so none hides another.
-fn symptoms(check: &Check, seed: u64) -> String {
+fn symptoms(aims: bool, seed: u64) -> String {
     let found = Arc::new(Mutex::new(Vec::new()));
     let shared = found.clone();
     let app = |outside: &Outside| app(outside, BUGS.map(|(bug, _)| bug).into());
-    let outcome = check.run_once(
-        seed,
-        Outside::default,
-        app,
-        async move |cluster, outside| {
-            *shared.lock().unwrap() = examine(cluster, outside).await;
-        },
-    );
+    let check = Check::new(seed..seed + 1).aim_faults(aims).without_reruns();
+    let outcome = check.run(Outside::default, app, async move |cluster, outside| {
+        *shared.lock().unwrap() = examine(cluster, outside).await;
+    });
     let mut found = found.lock().unwrap();
-    found.extend(outcome.err().map(|failure| failure.reason));
+    found.extend(outcome.err().map(|report| report.failure.reason));
     let is_planted = |text: &String| BUGS.iter().any(|(_, symptom)| text.contains(symptom));
     assert!(found.iter().all(is_planted), "seed {seed}: {found:?}");
     found.join("\n")
@@ -205,11 +201,11 @@ fn symptoms(check: &Check, seed: u64) -> String {
 
 /// For each bug, the seeds that 20 searches need, in ascending order. A search that does not find it counts as `limit + 1`.
 fn seeds_to_find(aims: bool, limit: u64) -> [Vec<u64>; 10] {
-    let (check, searches) = (Check::new(0..1).aim_faults(aims), Mutex::new(Vec::new()));
+    let searches = Mutex::new(Vec::new());
     Sweep::new(1..21).each(|search| {
         let mut counts = [limit + 1; 10];
         for count in 1..=limit {
-            let found = symptoms(&check, search * 1_000 + count);
+            let found = symptoms(aims, search * 1_000 + count);
             for bug in (0..10).filter(|bug| found.contains(BUGS[*bug].1)) {
                 counts[bug] = counts[bug].min(count);
             }

@@ -249,6 +249,16 @@ fn check_token(used: Epoch, newest: Epoch) -> Result<(), FencedError> {
     }
 }
 
+/// For the mock of a [`FencedDir`], which must refuse the same names.
+///
+/// # Errors
+///
+/// [`FencedError::Name`].
+pub fn check_file_name(name: &str) -> Result<(), FencedError> {
+    let file = file_name(name).map(drop);
+    file.ok_or_else(|| FencedError::Name(name.to_owned()))
+}
+
 /// Escapes a name for the file system: any byte with a possible special meaning becomes `%` and two hex digits.
 fn file_name(name: &str) -> Option<String> {
     let mut file = String::new();

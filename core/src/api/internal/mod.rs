@@ -19,11 +19,12 @@ mod simulation;
 pub mod text;
 mod traced;
 
-use crate::api::typed::AskError;
+pub use crate::api::fenced_dir::check_file_name;
 pub use crate::api::typed::encoding::{
     Form, Unreadable, Unsendable, decode_checked, encode_checked,
 };
 pub use crate::api::typed::name::find_by_message_name;
+use crate::api::typed::{AskError, EntryError};
 pub use crate::node::extension;
 pub use crate::node::progress::SHARD_DELAY;
 pub use crate::raft::extension_state;
@@ -51,6 +52,12 @@ impl CallOutcome for CallError {
 impl CallOutcome for AskError {
     fn may_be_executed(&self) -> bool {
         Self::may_be_executed(self)
+    }
+}
+
+impl CallOutcome for EntryError {
+    fn may_be_executed(&self) -> bool {
+        self.may_be_applied()
     }
 }
 

@@ -6,6 +6,7 @@ use crate::api::cluster::Cluster;
 use crate::storage::Storage;
 use crate::types::ids::{MemberKind, ShardId};
 use crate::types::settings::Settings;
+use crate::types::state::ReplicatedState;
 
 /// What [`Builder::simulate`] has found.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +15,8 @@ pub struct Simulated {
     pub is_in_memory: bool,
     /// Whether the program has a service or a replicated state of its own.
     pub is_traced: bool,
+    /// Whether it may start tasks of its own.
+    pub has_start_hooks: bool,
 }
 
 #[doc(hidden)]
@@ -40,7 +43,13 @@ impl Builder {
         Simulated {
             is_in_memory,
             is_traced,
+            has_start_hooks: !self.parts.on_start.is_empty(),
         }
+    }
+
+    /// The program's replicated state, which has applied no entry.
+    pub fn into_state(self) -> Option<Box<dyn ReplicatedState>> {
+        self.parts.state
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use funk_history::copies::{Application, Part, quoted};
 use funk_history::trace::{self, Activity, Handler, Source, Stage, Trace};
 
 use crate::api::handle::Cluster;
@@ -11,7 +12,7 @@ use crate::api::service::{
     AcquireError, ErasedService, MoveHooks, OwnedShard, ServiceError, ServiceRequest,
 };
 use crate::node::config::Parts;
-use crate::telemetry::simulated::{is_of_library, quoted};
+use crate::telemetry::simulated::is_of_library;
 use crate::transport::BoxFuture;
 use crate::types::ids::ShardId;
 use crate::types::moves::{ExportRequest, Exported, GainedShard, IncomingShard, Transferred};
@@ -19,8 +20,10 @@ use crate::types::state::{Applied, ReplicatedState, RestoreError, SnapshotWriter
 
 /// Stands for the replicated state where other hooks have the name of their service.
 const STATE: &str = "state";
-/// The copies of a larger replicated state are not compared.
-const MAX_COMPARED_BYTES: usize = 64 << 10;
+/// A copy is written after every entry, until that has taken so many bytes.
+const SNAPSHOT_BUDGET: usize = 64 << 20;
+/// From then on it is written so rarely that an entry costs about so many.
+const BYTES_PER_ENTRY: usize = 64 << 10;
 
 /// Wraps what the program has registered. Returns whether there was anything.
 ///
@@ -61,6 +64,8 @@ pub(super) fn wrap(parts: &mut Parts, compares_copies: bool) -> bool {
             inner,
             is_initial,
             compares_copies,
+            size: 0,
+            written: 0,
         }));
     }
     let has_any = !declared.is_empty();
@@ -115,10 +120,21 @@ fn text(ServiceError(bytes): &ServiceError) -> String {
 }
 
 impl Traced<dyn ErasedService> {
+    /// The name and the content of a typed message, or else no name and the whole body.
+    fn split<'a>(&self, body: &'a [u8]) -> (&'static str, &'a [u8]) {
+        let typed = postcard::take_from_bytes::<&str>(body).ok();
+        let known =
+            |(name, content)| Some((*self.messages.iter().find(|it| **it == name)?, content));
+        typed.and_then(known).unwrap_or(("", body))
+    }
+
+    fn shown(&self, message: &str, is_reply: bool, bytes: &[u8]) -> String {
+        let value = self.inner.show(message, is_reply, bytes);
+        value.unwrap_or_else(|| quoted(bytes))
+    }
+
     fn call_activity(&self, request: &ServiceRequest) -> Activity {
-        let typed = postcard::take_from_bytes::<&str>(&request.body).ok();
-        let typed = typed.filter(|(name, _)| self.messages.contains(name));
-        let (message, content) = typed.unwrap_or(("", &request.body));
+        let (message, content) = self.split(&request.body);
         let (shard, epoch) = (request.guard.shard(), request.guard.epoch());
         let mut activity = Handler::new(Source::Service, &self.name, message).on(&request.key, 1);
         if activity.key.is_empty() {
@@ -128,7 +144,7 @@ impl Traced<dyn ErasedService> {
             .shards
             .push(with_token(OwnedShard { shard, epoch }));
         if !content.is_empty() {
-            activity.detail = format!("with {}", quoted(content));
+            activity.detail = format!("with {}", self.shown(message, false, content));
         }
         activity
     }
@@ -140,6 +156,7 @@ impl ErasedService for Traced<dyn ErasedService> {
         request: ServiceRequest,
     ) -> BoxFuture<'static, Result<Bytes, ServiceError>> {
         let trace = Trace::begin(|| self.call_activity(&request));
+        let (message, _) = self.split(&request.body);
         let call = self.inner.clone().call(request);
         Box::pin(async move {
             let result = trace.scope(call).await;
@@ -151,7 +168,7 @@ impl ErasedService for Traced<dyn ErasedService> {
             }
             trace.reach(|| Stage::Returned).await;
             trace.note(|| match &result {
-                Ok(reply) => Stage::Ended(format!("replies {}", quoted(reply))),
+                Ok(reply) => Stage::Ended(format!("replies {}", self.shown(message, true, reply))),
                 Err(error) => Stage::Failed(text(error)),
             });
             result
@@ -254,17 +271,25 @@ struct TracedState {
     /// Each node takes a snapshot of the initial state. That shows nothing about the program, so it is not reported.
     is_initial: AtomicBool,
     compares_copies: bool,
+    /// The bytes of the last snapshot that was compared, and of all.
+    size: usize,
+    written: usize,
 }
 
 impl TracedState {
-    /// Returns `None`, and ends the comparison, once the state is too large to be written after each entry.
-    fn written(&mut self) -> Option<Vec<u8>> {
-        let pieces = self
-            .inner
-            .begin_snapshot()
-            .write(MAX_COMPARED_BYTES, MAX_COMPARED_BYTES);
-        self.compares_copies = pieces.is_ok();
-        Some(pieces.ok()?.concat())
+    /// The copy after this entry, unless that is too expensive. The interval is a power of two, so all nodes choose the same entries.
+    fn copy_after(&mut self, index: u64) -> Option<Vec<u8>> {
+        let interval = (self.size / BYTES_PER_ENTRY).next_power_of_two();
+        if self.written > SNAPSHOT_BUDGET && !index.is_multiple_of(interval as u64) {
+            return None;
+        }
+        let snapshot = self.inner.begin_snapshot().into_bytes();
+        let snapshot = snapshot.inspect_err(|error| {
+            trace::defect(|| format!("no snapshot of the replicated state can be taken: {error}"));
+        });
+        self.size = snapshot.as_ref().map_or(0, Vec::len);
+        self.written = self.written.saturating_add(self.size);
+        snapshot.ok()
     }
 }
 
@@ -274,15 +299,25 @@ fn begin_state_hook(name: &str, detail: impl FnOnce() -> String) -> Trace {
 
 impl ReplicatedState for TracedState {
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
+        let reader = self.inner.reader();
         let trace = begin_state_hook("apply", || {
-            format!("with entry {}, {}", entry.index, quoted(entry.bytes))
+            let content = reader.show(Part::Entry, entry.bytes);
+            format!("with entry {}, {content}", entry.index)
         });
-        let result = self.inner.apply(entry);
-        trace.note(|| Stage::Ended(format!("returns {}", quoted(&result))));
+        let reply = self.inner.apply(entry);
+        trace.note(|| Stage::Ended(format!("returns {}", reader.show(Part::Reply, &reply))));
         if self.compares_copies {
-            trace::copy(entry.index.0, || self.written());
+            trace::applied(|| Application {
+                index: entry.index.0,
+                shard: entry.shard.map(|shard| shard.0),
+                epoch: entry.epoch.0,
+                entry: entry.bytes.to_vec(),
+                reply: reply.to_vec(),
+                snapshot: self.copy_after(entry.index.0),
+                reader,
+            });
         }
-        result
+        reply
     }
 
     fn snapshot(&self) -> Bytes {
@@ -297,7 +332,12 @@ impl ReplicatedState for TracedState {
     }
 
     fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError> {
-        let trace = begin_state_hook("restore", || format!("with {}", quoted(&snapshot)));
+        let trace = begin_state_hook("restore", || {
+            format!(
+                "with {}",
+                self.inner.reader().show(Part::Snapshot, &snapshot)
+            )
+        });
         let result = self.inner.restore(snapshot);
         trace.note(|| match &result {
             Ok(()) => Stage::Ended("ends".to_owned()),

@@ -1,4 +1,4 @@
-//! Typed calls: messages with typed replies, and state that the library keeps for each shard.
+//! Typed calls: messages with typed replies, and state that the library keeps for each shard. [`Replicated`] is typed state that all nodes share.
 //!
 //! ```
 //! use funk::typed::{Handle, Keeper, Message, Typed};
@@ -43,6 +43,7 @@ mod ask;
 pub(super) mod encoding;
 mod moves;
 pub(super) mod name;
+mod replicated;
 mod transfer;
 
 use std::any::{TypeId, type_name};
@@ -66,6 +67,7 @@ use name::find_by_message_name;
 
 pub use ask::{Ask, AskError};
 pub use moves::Arrival;
+pub use replicated::{EntryError, Replicated, StateMachine};
 
 /// How many shards are opened or closed concurrently. Requests wait for all shards that move together, and each shard usually
 /// waits for a disk or a database.
@@ -144,6 +146,8 @@ pub trait Keeper: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::State, AcquireError>> + Send;
 
     /// Takes the state back after the last message to the shard, before another node serves it. Drops it by default.
+    ///
+    /// A node that has lost its lease gets here late: see [`OwnedShard::may_have_moved`].
     fn close(&self, shard: OwnedShard, state: Self::State) -> impl Future<Output = ()> + Send {
         let _ = (shard, state);
         async {}
@@ -228,6 +232,7 @@ struct Handler<K: Keeper> {
     type_id: TypeId,
     type_name: &'static str,
     run: HandlerFn<K>,
+    show: fn(bool, &[u8]) -> Option<String>,
 }
 
 /// Turns a [`Keeper`] and the messages that it handles into a [`Service`].
@@ -300,6 +305,10 @@ impl<K: Keeper> Typed<K> {
             type_id: TypeId::of::<M>(),
             type_name: type_name::<M>(),
             run,
+            show: |is_reply, bytes| match is_reply {
+                true => encoding::show(&postcard::from_bytes::<M::Reply>(bytes).ok()?),
+                false => encoding::show(&postcard::from_bytes::<M>(bytes).ok()?),
+            },
         };
         self.handlers.insert(M::name(), handler);
         self
@@ -341,6 +350,10 @@ impl<K: Keeper> Typed<K> {
 impl<K: Keeper> Service for Typed<K> {
     fn message_names(&self) -> Vec<&'static str> {
         self.handlers.keys().copied().collect()
+    }
+
+    fn show_message(&self, name: &str, is_reply: bool, bytes: &[u8]) -> Option<String> {
+        (self.handlers.get(name)?.show)(is_reply, bytes)
     }
 
     async fn call(&self, request: ServiceRequest) -> HandlerResult {

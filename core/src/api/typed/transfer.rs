@@ -1,4 +1,4 @@
-//! The encoding of transferred state: MessagePack with names, which the sender decodes again to check it.
+//! The encoding of transferred and replicated state: MessagePack with names, which the sender decodes again to check it.
 
 use std::any::type_name;
 use std::fmt;
@@ -54,7 +54,7 @@ fn reencoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>, S
     encode(&state, &mut copy).map(|()| copy)
 }
 
-fn are_alike(one: &[u8], other: &[u8]) -> bool {
+pub(super) fn are_alike(one: &[u8], other: &[u8]) -> bool {
     let digest = |bytes| {
         rmp_serde::from_slice(bytes)
             .ok()

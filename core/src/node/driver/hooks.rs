@@ -12,6 +12,7 @@ use crate::api::service::OwnedShard;
 use crate::engine::Input;
 use crate::node::Node;
 use crate::node::moves::{Arrivals, deliver};
+use crate::node::releasing::{self, Generations};
 use crate::node::unacquired::Failure;
 use crate::telemetry::map_history::Phase;
 use crate::transport::BoxFuture;
@@ -55,6 +56,8 @@ pub(super) struct Hooks {
     deadlines: BTreeSet<(Time, ShardId)>,
     to_acquire: Vec<(ShardId, Epoch)>,
     to_release: Vec<(ShardId, Epoch)>,
+    /// Those of the closed shards whose `release` has not begun.
+    generations: Generations,
     /// Results to report to the engine.
     drained: Vec<(ShardId, Epoch)>,
     acquired: Vec<(ShardId, Epoch)>,
@@ -71,6 +74,7 @@ impl Hooks {
             deadlines: BTreeSet::new(),
             to_acquire: Vec::new(),
             to_release: Vec::new(),
+            generations: Generations::new(),
             drained: Vec::new(),
             acquired: Vec::new(),
             failed: Vec::new(),
@@ -112,6 +116,9 @@ impl Hooks {
                 Some((_, stage @ Stage::Held)) => {
                     *stage = Stage::Draining(now, deadline);
                     self.deadlines.insert((deadline, shard));
+                    let (owned, generation) =
+                        (OwnedShard { shard, epoch }, node.lease.generation());
+                    self.generations.insert(owned, generation);
                     table.close(shard);
                 }
                 // `acquire` has failed and awaits a retry, so there is nothing to release.
@@ -258,11 +265,14 @@ impl Hooks {
         if !self.to_release.is_empty() {
             let shards = std::mem::take(&mut self.to_release);
             let (node, deadline) = (node.clone(), self.transfer_deadline);
+            let closed = owned(&shards).into_iter();
+            let generations = closed.filter_map(|owned| self.generations.remove_entry(&owned));
+            let generations = generations.collect();
             return Some(Box::pin(async move {
                 if let Some(lease) = lease {
                     deliver::send(&node, &shards, deadline, lease).await;
                 }
-                release(node, shards).await
+                releasing::scope(node.clone(), generations, release(node, shards)).await
             }));
         }
         if !self.to_acquire.is_empty() {

@@ -181,6 +181,7 @@ async fn start_node(
         dedup: Arc::default(),
         open_writes: OpenWrites::new(&environment),
         barriers: Default::default(),
+        led_term: Mutex::default(),
         open_calls: OpenCalls::new(commands_sender),
         proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
         counters: SharedCounters::default(),

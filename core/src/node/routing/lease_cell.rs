@@ -31,6 +31,10 @@ impl<W: Word> LeaseCell<W> {
         self.generation.store(u64::MAX, Ordering::SeqCst);
     }
 
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
     /// When the lease expires. In the past if this node must not serve.
     pub(crate) fn end(&self) -> Time {
         Time(self.until.load(Ordering::Acquire))

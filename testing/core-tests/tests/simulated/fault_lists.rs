@@ -14,7 +14,7 @@ fn a_printed_list_parses_to_the_same_faults() {
         assert!(!faults.list.is_empty());
         assert_eq!(faults.to_string().parse(), Ok(faults));
     }
-    let others = "move at after-commit route POST /a/{b} #12 for 5ms; clock n1 at 0ms by 7ms; full-disk n1,n2 at 1ms for 2ms";
+    let others = "move at after-commit route POST /a/{b} #12 for 5ms; clock n1 at 0ms by 7ms; full-disk n1,n2 at 1ms for 2ms; join n4 at 3ms; cut n2,n1 at 1ms for 2ms";
     assert_eq!(others.parse::<Faults>().unwrap().to_string(), others);
     for text in [
         "split at moment a #1 for 1ms",
@@ -22,6 +22,8 @@ fn a_printed_list_parses_to_the_same_faults() {
         "kill at #1 for 1ms",
         "clock n1 at 1ms for 1ms",
         "kill n1",
+        "cut n1 at 1ms for 1ms",
+        "join n4 at 1ms for 1ms",
         "burn n1 at 1ms for 1ms",
         "kill n1 at 1s for 1ms",
         "kill at 1ms",

@@ -23,6 +23,8 @@ fn example(
     let mut sim = SimCluster::new(&config, move |builder, _| {
         describe(builder.bootstrap_expect(3).shards(16))
     });
+    // These tests make no calls.
+    sim.allow_failures("has shown nothing");
     sim.start_many(trial.nodes.into());
     assert!(sim.run_until_operational(10 * SECOND)?);
     sim.inject(&trial.faults, trial.fault_duration)?;
@@ -60,11 +62,11 @@ fn a_simulated_node_has_the_storage_of_its_program() {
     let runner = with_faults("kill n1 at 100ms for 100ms");
     let summary = |describe: fn(Builder) -> Builder| {
         runner
-            .explore(&|trial| example(trial, describe))
+            .run(|trial| example(trial, describe))
             .unwrap()
             .to_string()
     };
-    let unset = runner.explore(&|trial| example(trial, |builder| builder));
+    let unset = runner.run(|trial| example(trial, |builder| builder));
     assert!(
         unset
             .unwrap_err()
@@ -80,7 +82,7 @@ fn a_simulated_node_has_the_storage_of_its_program() {
 #[test]
 fn a_test_that_injects_no_faults_gets_a_warning() {
     let summary = with_faults("kill n1 at 100ms for 100ms")
-        .explore(&|_| Ok(0))
+        .run(|_| Ok(0))
         .unwrap();
     assert!(
         summary
@@ -112,7 +114,7 @@ fn a_state_is_restored_from_snapshots_unless_the_program_has_chosen_their_interv
     let restores = |configure: fn(Builder) -> Builder| -> (u64, Summary) {
         let count = Arc::<AtomicU64>::default();
         let runner = with_faults("kill n1 at 100ms for 100ms; kill n2 at 700ms for 100ms");
-        let summary = runner.explore(&|trial| {
+        let summary = runner.run(|trial| {
             let count = count.clone();
             example(trial, move |builder| {
                 configure(on_disk(builder)).state(Restores(count.clone()))

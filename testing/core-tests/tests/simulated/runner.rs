@@ -176,7 +176,8 @@ fn child(variables: &str) -> (bool, String) {
 #[test]
 fn variables_choose_seeds_faults_and_logs() {
     if std::env::var_os(CHILD).is_some() {
-        return Runner::new(0..3).run(logs_and_fails).unwrap();
+        Runner::new(0..3).run(logs_and_fails).unwrap();
+        return;
     }
     let expect = |variables: &str, passes: bool, texts: &[&str]| {
         let (passed, output) = child(variables);

@@ -17,6 +17,7 @@ mod form_hasher;
 mod problem;
 mod replay;
 mod shape;
+mod show;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -32,6 +33,7 @@ pub use form::{Form, Unreadable, decode_checked};
 pub use problem::Unsendable;
 use problem::{Problem, Reason};
 use shape::{Lookup, Shape};
+pub(crate) use show::show;
 use trace::Trace;
 
 /// Appends the postcard encoding of a message or a reply to `bytes`.

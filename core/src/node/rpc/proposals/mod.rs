@@ -46,6 +46,8 @@ struct ProposeRequest {
     urgency: Urgency,
     /// Appends nothing, and has no other content. Its encoding is empty.
     is_barrier: bool,
+    /// Only this node appends it, and only in this term (rule P9). So it is never encoded.
+    own_term: Option<Term>,
 }
 
 impl ProposeRequest {
@@ -73,7 +75,7 @@ impl ProposeRequest {
             bytes,
             id,
             urgency,
-            is_barrier: false,
+            ..Self::default()
         })
     }
 }
@@ -118,9 +120,34 @@ pub(crate) async fn propose(
     bytes: Bytes,
     urgency: Urgency,
 ) -> Result<Proposed, ProposeError> {
-    if bytes.len() > MAX_APP_ENTRY_BYTES {
+    let request = ProposeRequest {
+        guard,
+        bytes,
+        urgency,
+        ..ProposeRequest::default()
+    };
+    submit(node, request).await
+}
+
+/// Proposes an entry without a guard. With `own_term`, it is appended only while this node leads that term (rule P9).
+pub(crate) async fn propose_in(
+    node: &Arc<Node>,
+    own_term: Option<Term>,
+    bytes: Bytes,
+) -> Result<Proposed, ProposeError> {
+    let request = ProposeRequest {
+        bytes,
+        urgency: Urgency::Immediate,
+        own_term,
+        ..ProposeRequest::default()
+    };
+    submit(node, request).await
+}
+
+async fn submit(node: &Arc<Node>, request: ProposeRequest) -> Result<Proposed, ProposeError> {
+    if request.bytes.len() > MAX_APP_ENTRY_BYTES {
         return Err(ProposeError::TooLarge {
-            found: bytes.len(),
+            found: request.bytes.len(),
             max: MAX_APP_ENTRY_BYTES,
         });
     }
@@ -128,13 +155,7 @@ pub(crate) async fn propose(
     let Ok(_permit) = node.proposals.try_acquire() else {
         return Err(ProposeError::Overloaded);
     };
-    let mut write = node.open_writes.begin(served_shard(guard));
-    let request = ProposeRequest {
-        guard,
-        bytes,
-        urgency,
-        ..ProposeRequest::default()
-    };
+    let mut write = node.open_writes.begin(served_shard(request.guard));
     let attempts = retry(node, request, &mut write);
     let result = node.environment.timeout(PROPOSE_DEADLINE, attempts).await;
     result.unwrap_or_else(|| {
@@ -204,7 +225,7 @@ async fn send(
     leader: &NodeId,
     request: ProposeRequest,
 ) -> ProposeResponse {
-    if *leader == node.instance.node {
+    if *leader == node.instance.node || request.own_term.is_some() {
         return append(node, request).await;
     }
     let work = begin_work(node, &request);
@@ -343,7 +364,7 @@ async fn append(node: &Arc<Node>, request: ProposeRequest) -> ProposeResponse {
     let response = match request.id {
         _ if request.is_barrier => barrier::serve(node).await,
         Some(id) => fences::append(node, request, id).await,
-        None => append_in(node, None, request).await,
+        None => append_in(node, request.own_term, request).await,
     };
     response.ends(work)
 }
