@@ -478,7 +478,12 @@ impl RaftHandle {
 
     /// How long the current write of the log has been in flight, or the last one took if that is longer.
     pub(crate) fn disk_delay(&self) -> Duration {
-        self.probe_disk().max(self.0.stores.last_sync_latency())
+        self.probe_disk().max(self.last_sync_latency())
+    }
+
+    /// How long the last completed write of the log took.
+    pub(crate) fn last_sync_latency(&self) -> Duration {
+        self.0.stores.last_sync_latency()
     }
 
     /// Has the volume of the entities report its reads to this tracker.

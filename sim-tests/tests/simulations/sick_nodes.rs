@@ -103,6 +103,13 @@ fn m27_a_leader_that_cannot_reach_the_store_steps_down() {
 
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
+fn m26_a_voter_with_a_slow_disk_is_replaced_although_nothing_is_written() {
+    let world = world(2, 4, Some(EXTERNAL), Transport::Tcp);
+    assert!(gives_up(world, Sickness::SlowDisk, Sick::Follower));
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
 fn m26_a_starved_node_gives_up_its_shards() {
     for who in [Sick::Follower, Sick::Leader] {
         assert!(gives_up(without_entities(1, 3), Sickness::Starved, who));

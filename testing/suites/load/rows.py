@@ -15,6 +15,7 @@ from pathlib import Path
 from ..cluster import Cluster, Node
 from .client import Response, failures, latency_ms, offer, request
 from .program import WORK, WORKERS, Program
+from .setups import expect_no_slow_node
 
 NODES = 3
 PAUSES, PAUSE_RATE = 5, 60
@@ -40,6 +41,7 @@ async def cluster(options: argparse.Namespace, programs: list[Program]) -> Async
         # The programs must answer the proxies' probes meanwhile.
         await asyncio.to_thread(proxies.await_serving, *proxies.nodes)
         yield proxies.nodes
+        await expect_no_slow_node(proxies.nodes)
 
 
 async def stop(nodes: list[Node], seconds: float) -> None:

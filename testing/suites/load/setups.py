@@ -108,9 +108,19 @@ def millis(seconds_from_now: float = 0) -> int:
     return round(1000 * (time.time() + seconds_from_now))
 
 
+async def expect_no_slow_node(nodes: list[Node]) -> None:
+    """Load alone must not cost a node its shards (rule M26)."""
+    responses = await asyncio.gather(*(request(node.probe_port, "GET", "/status") for node in nodes))
+    # A row may have killed one.
+    statuses = [json.loads(response.body) for response in responses if response.status]
+    slow = [status["node"] for status in statuses if status["counters"].get("times found slow")]
+    expect(statuses and not slow, f"under load, these nodes have given up their shards: {slow}")
+
+
 @contextlib.asynccontextmanager
 async def counters(setup: Setup) -> AsyncIterator[Counters]:
     with Counters(setup) as cluster:
         cluster.settings["state"] = start_postgresql(cluster) if setup.name.endswith("postgresql") else "log"
         cluster.start(*cluster.add(NODES))
         yield cluster
+        await expect_no_slow_node(cluster.nodes)

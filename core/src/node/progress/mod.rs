@@ -144,6 +144,8 @@ impl<'a> Judge<'a> {
                 self.publish(cause);
             } else if let Some(cause) = stall.filter(|cause| self.may_give_up(*cause)) {
                 self.compare(cause, began, has_paused).await;
+            } else if self.may_give_up(Cause::Disk) && self.has_slow_idle_disk().await {
+                self.compare(Cause::Disk, began, false).await;
             } else if self.delays_all_commits() && self.may_give_up(Cause::Link) {
                 self.step_down(began).await;
             }
@@ -205,6 +207,16 @@ impl<'a> Judge<'a> {
         }
         let is_stalled = own_delay.max(delay(Work::Proposal)) >= link_timeout(node);
         (!leads && (is_stalled || has_fallen_behind)).then_some(Cause::Link)
+    }
+
+    /// Whether this node follows, its last sync was slow, and another is too. Without writes, only the next election would show that.
+    async fn has_slow_idle_disk(&self) -> bool {
+        let node = self.node;
+        let was_slow = |raft: &Arc<RaftHandle>| raft.last_sync_latency() >= STALL_TIMEOUT;
+        node.status.load().role == Role::Follower
+            && node.raft.load().as_ref().is_some_and(was_slow)
+            && !mutated(Mutant::IdleSlowDiskVotes)
+            && !Probe::Local.passes(node, STALL_TIMEOUT).await
     }
 
     /// Rule M27: whether this node leads, and its link or its disk may be what holds the others up. A slow disk of the leader

@@ -24,6 +24,8 @@ const DEFAULT_LEASE: Duration = Duration::from_millis(340);
 const LEASES_PER_MOVE: u32 = 3;
 /// How much longer it may take if the leader's link is slow. The leader must step down before any node can be judged (rule M27).
 const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
+/// How long it may take to notice a slow disk that nothing writes to. An idle log is synced every 10 s (rule M20).
+const IDLE_DISK_TIME: Duration = Duration::from_secs(15);
 /// For how long the load is watched beyond that bound.
 const WATCHED_FOR: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,6 +53,10 @@ impl World {
 
     /// Makes nodes of a healthy cluster sick under load, and checks I20. Returns the longest time that a key has waited.
     pub fn stay_sick(&mut self, sickness: Sickness, who: Sick) -> Result<Duration, Failure> {
+        // Two nodes can spare none, and so are never settled.
+        if self.capable().len() < 3 {
+            return Ok(Duration::ZERO);
+        }
         self.await_settled(self.there()[0])?;
         let voters = self.voting();
         let mut followers = voters.get(1..).unwrap_or_default().to_vec();
@@ -195,7 +201,13 @@ impl World {
             let status = self.status(at)?;
             let condition = slow_condition(&status);
             let is_sick = outbreak.sick.contains(&at);
-            let expected = outbreak.sickness.condition().filter(|_| is_sick);
+            // Each link to a leader has its own rate, so only one follower's writes may exceed that. Its link is then slow too.
+            let has_slow_link = outbreak.sickness == Sickness::SlowDownlink
+                && outbreak.sick.iter().any(|&sick| self.leads(sick));
+            let expected = outbreak
+                .sickness
+                .condition()
+                .filter(|_| is_sick || has_slow_link);
             let is_right = match condition {
                 Some((name, effect)) => {
                     self.reach("slow nodes that gave up their shards");
@@ -220,13 +232,19 @@ impl World {
     fn await_tolerance(&mut self, outbreak: &mut Outbreak, asked: usize) -> Result<u32, Failure> {
         let healthy = self.capable().len() - outbreak.sick.len();
         let possible = (healthy.min(self.plan.voters) as u32 - 1) / 2;
+        let cannot_vote = matches!(outbreak.sickness, Sickness::SlowDisk | Sickness::WritesHang);
         let end = self.sim.elapsed()
+            + IDLE_DISK_TIME * u32::from(cannot_vote)
             + self.plan.timing.replace_after
             + SERVED_WITHIN * self.plan.distance();
         loop {
             let leader = self.only_leader().unwrap_or(asked);
             let reported = self.status(leader)?.fault_tolerance.unwrap_or(0);
-            if reported >= possible {
+            // The report may count a voter whose disk is too slow for an election.
+            let voters = self.voting();
+            let working = voters.iter().filter(|at| !outbreak.sick.contains(at));
+            let is_real = !cannot_vote || working.count() > voters.len() / 2 + possible as usize;
+            if reported >= possible && is_real {
                 return Ok(possible);
             }
             self.expect("I20", self.sim.elapsed() < end, || {
