@@ -48,6 +48,9 @@ pub(crate) struct Position {
     pub(crate) is_parallel: bool,
     /// Whether a higher version has left the old path, and has yet to pass the changes that were carried on it (rule W26).
     pub(crate) is_in_doubt: bool,
+    /// The step or wait at which a higher version has left the old path, until the job reaches it after all (rule W26).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) missed: Option<String>,
     /// The number of rows with a [`Segment`].
     pub(crate) records: u32,
     #[serde(skip_serializing_if = "Branches::is_empty")]

@@ -63,7 +63,8 @@ pub(crate) struct Arrival<'a> {
     pub(crate) is_parallel: bool,
     /// Whether the owner would know of parallel steps. A plain caller does not report when its tries fail.
     pub(crate) is_ordered: bool,
-    /// Whether it waits for an event, in a job that has consumed events.
+    pub(crate) awaits_event: bool,
+    /// Whether it does so in a job that has consumed events.
     pub(crate) takes_events: bool,
     /// Whether any step has yielded an error in this attempt. Another attempt may then take another path.
     pub(crate) follows_error: bool,
@@ -143,13 +144,19 @@ impl Tracker {
     /// Each has its name, and whether it is known to be a wait.
     pub(crate) fn landmarks(&self) -> impl Iterator<Item = (&str, bool)> {
         let points = self.reads.ends().chain(&self.position.point);
-        let branches = self.landmarks.unreached().map(|name| (&**name, false));
+        let names = self.landmarks.unreached().chain(&self.position.missed);
+        let branches = names.map(|name| (&**name, false));
         points.map(|it| (&*it.name, it.is_wait)).chain(branches)
     }
 
     /// Whether it matters what is stored of the next step or wait.
     pub(crate) fn compares_calls(&self) -> bool {
         self.is_replaying() || self.landmarks.lie_ahead()
+    }
+
+    /// Whether a higher version has left the old path, and not returned to it.
+    pub(crate) fn is_off_path(&self) -> bool {
+        self.position.missed.is_some()
     }
 
     /// Whether the step or wait that has just arrived must ask again in a moment (rule W31).
@@ -248,6 +255,9 @@ impl Tracker {
                 self.leave_path(Some(arrival))?;
             }
         }
+        if is_new && arrival.awaits_event {
+            self.check_path(arrival)?;
+        }
         if is_new && !self.has_ahead(effects) {
             self.check_doubt(effects)?;
         }
@@ -294,15 +304,27 @@ impl Tracker {
         is_new && has_same_path && is_ahead && !mutated(Mutant::EarlyStepRuns)
     }
 
+    /// Off the old path, a new wait could take the event of a later round, as it could in place of the position.
+    fn check_path(&mut self, wait: &Arrival) -> Result<(), Halt> {
+        match &self.position.missed {
+            Some(missed) if wait.takes_events && !mutated(Mutant::NewWaitTakesEvents) => {
+                Err(describe_miss(missed, wait))
+            }
+            _ => {
+                self.is_changed |= self.position.missed.take().is_some();
+                Ok(())
+            }
+        }
+    }
+
     /// The call must ask again. Its transaction ends all the same, so that it holds no lock meanwhile.
     fn hold(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
         if !self.landmarks.hold(arrival.name, arrival.now_ms) {
             let point = self.position.point.iter().filter(|_| self.is_behind);
             let mut missed = point.map(|it| &it.name).chain(self.landmarks.unreached());
-            return Err(format!(
-                "the job has not reached its stored step or wait {:?}, {}",
+            return Err(describe_miss(
                 missed.next().map_or("", String::as_str),
-                harm(Some(arrival))
+                arrival,
             ));
         }
         let is_repeat = self.has_ahead(effects);
@@ -423,6 +445,11 @@ impl Tracker {
         let is_reached = |point: &Point| is_same(point) && (is_last_use || call.uses >= point.uses);
         self.reads.pass(&call.name, is_reached)?;
         self.landmarks.reach(&call.name);
+        self.is_changed |= self
+            .position
+            .missed
+            .take_if(|it| *it == call.name)
+            .is_some();
         let point = self.position.point.as_ref().filter(|_| self.is_behind);
         self.has_passed_name |= point.is_some_and(is_same);
         let reached = point.filter(|point| is_reached(point));
@@ -542,6 +569,10 @@ impl Tracker {
         if let Some(new) = arrival.filter(|_| loses_reads) {
             return Err(format!("the new step or wait {:?} {LOST_READS}", new.name));
         }
+        if self.has_new_version() && self.position.version > 0 && self.position.missed.is_none() {
+            self.position.missed = self.position.point.as_ref().map(|it| it.name.clone());
+            self.is_changed = true;
+        }
         (self.is_behind, self.has_left) = (false, true);
         Ok(())
     }
@@ -570,6 +601,11 @@ const KEEP_PATH: &str = "after a change of the code, restore it, or raise the jo
 const NO_CHANCE: &str = "if the job's path depends on the time, on chance or on anything outside its entity, get that in a step";
 const LOST_READS: &str = "comes before reads that the job has made under its old version, which would now get other values; use `job.version` to keep the old path for jobs of the old version";
 const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
+
+fn describe_miss(missed: &str, new: &Arrival) -> String {
+    let harm = harm(Some(new));
+    format!("the job has not reached its stored step or wait {missed:?}, {harm}")
+}
 
 fn harm(arrival: Option<&Arrival>) -> String {
     let harm = match arrival {

@@ -46,6 +46,7 @@ impl Steps<'_> {
             found,
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: caller != Caller::Plain,
+            awaits_event: false,
             takes_events: false,
             follows_error: attempt.read(|state| !state.errors.is_empty()),
             now_ms: attempt.node.now_ms(),
@@ -67,7 +68,8 @@ impl Steps<'_> {
         if attempt.read(|state| state.wait().is_some()) {
             return Ok(Verdict::Commit);
         }
-        let is_replaying = attempt.read(|state| state.tracker.compares_calls());
+        let is_replaying =
+            attempt.read(|state| state.tracker.compares_calls() || state.tracker.is_off_path());
         let found = match is_replaying || effects != Effects::NONE {
             true => self.find_wait(attempt, &wait).await?,
             false => Found::Nothing,
@@ -83,6 +85,7 @@ impl Steps<'_> {
             found,
             is_parallel: attempt.read(|state| state.is_busy()),
             is_ordered: true,
+            awaits_event,
             takes_events: leaves_path && awaits_event && self.has_events(job).await?,
             follows_error: attempt.read(|state| !state.errors.is_empty()),
             now_ms: attempt.node.now_ms(),
