@@ -242,9 +242,10 @@ impl World {
             let reported = self.status(leader)?.fault_tolerance.unwrap_or(0);
             // The report may count a voter whose disk is too slow for an election.
             let voters = self.voting();
-            let working = voters.iter().filter(|at| !outbreak.sick.contains(at));
-            let is_real = !cannot_vote || working.count() > voters.len() / 2 + possible as usize;
-            if reported >= possible && is_real {
+            let mut working = voters.clone();
+            working.retain(|at| !outbreak.sick.contains(at));
+            let is_real = !cannot_vote || working.len() > voters.len() / 2 + possible as usize;
+            if reported >= possible && is_real && self.know_the_same_voters(&working) {
                 return Ok(possible);
             }
             self.expect("I20", self.sim.elapsed() < end, || {
@@ -253,6 +254,13 @@ impl World {
             })?;
             outbreak.run_for(self, CHECK_INTERVAL)?;
         }
+    }
+
+    /// A leader counts new voters from the moment that it writes them. The others learn of them a round trip later.
+    fn know_the_same_voters(&self, nodes: &[usize]) -> bool {
+        let record = self.shared.lock();
+        let known = Vec::from_iter(nodes.iter().map(|&at| &record.nodes[at].voters));
+        known.windows(2).all(|pair| pair[0] == pair[1])
     }
 
     /// The tolerance is real: every key is served after a healthy voter is lost too.
