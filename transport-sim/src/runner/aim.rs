@@ -12,6 +12,7 @@ use funk_history::trace::Hold;
 
 use super::recording::with;
 use super::summary::Coverage;
+use super::tasks::unharmed_periods;
 use super::timeline::Topic;
 use crate::fault_list::{Fault, Kind, Target, Theme};
 use crate::network::scramble;
@@ -54,6 +55,8 @@ pub(super) enum Phase {
     /// A hook has returned, and the node has not acted on that yet.
     AfterHook,
     DuringProposal,
+    /// The leader has applied another node's entry, and has not responded yet.
+    AfterProposal,
     /// A write is on its way to the mock of an outside store.
     DuringWrite,
     /// The same two, outside any call or hook.
@@ -79,6 +82,7 @@ impl Phase {
             Self::BeforeFinalExport => ("before", 0.9),
             Self::AfterHook => ("after", 0.15),
             Self::DuringProposal => ("during", 0.3),
+            Self::AfterProposal => ("after-commit", 0.7),
             Self::DuringWrite => ("during", 0.8),
             Self::DuringTask => ("during", 0.8),
             Self::AfterElection => ("after-election", 0.3),
@@ -104,6 +108,7 @@ impl Phase {
                 | Self::BeforeFinalExport
                 | Self::AfterHook
                 | Self::DuringProposal
+                | Self::AfterProposal
                 | Self::DuringWrite
                 | Self::DuringTask
                 | Self::AfterElection
@@ -213,9 +218,8 @@ impl Aim {
             return None;
         }
         // Mostly the first visit, because there may be no second.
-        // A task's first action often finds nothing that it could harm. A run lasts for three of its periods.
         let first_visits: &[u64] = match phase {
-            Phase::DuringTask => &[1, 1, 2],
+            Phase::DuringTask => &[unharmed_periods(self.seed?) + 1],
             _ => &[1, 1, 1, 1, 1, 2, 3, 6],
         };
         if u64::from(target.visit) < random.pick(first_visits) {
@@ -296,6 +300,20 @@ pub(crate) fn elected() {
         );
         run.aim.visit(run.now, &node, Phase::AfterElection, "")
     });
+}
+
+/// The running node is the first to apply an entry, and so leads. A fault here leaves the proposer without an outcome.
+pub(super) fn committed() {
+    let fault = with(|run| {
+        let node = run.runtimes.running_node()?;
+        let is_awaited = run.handlers.has_call_proposing_beside(&node);
+        is_awaited.then(|| {
+            run.aim
+                .visit(run.now, &node, Phase::AfterProposal, "proposal")
+        })?
+    });
+    // The node's tasks stop at once, although this one cannot wait.
+    drop(fault.flatten().as_ref().map(hold));
 }
 
 /// A name as it stands in a list of faults. Numbers and ids become `*`, so that `page-1` and `page-2` are one handler.

@@ -95,6 +95,15 @@ pub fn note_release(node: &str, is_new: bool) {
 
 /// The running node has applied an entry.
 pub(super) fn compare(own: Application) {
+    let is_new = |copies: &Copies| {
+        copies
+            .log
+            .last_key_value()
+            .is_none_or(|(last, _)| *last < own.index)
+    };
+    if with(|run| is_new(&run.evidence.copies)) == Some(true) {
+        super::aim::committed();
+    }
     let found = with(|run| {
         let (node, copies) = (run.runtimes.running_node()?, &mut run.evidence.copies);
         let other = copies.add(&node, &own)?;
@@ -109,9 +118,14 @@ pub(super) fn compare(own: Application) {
         _ => ("has", own.snapshot.as_deref().unwrap_or_default()),
     };
     let [theirs, ours] = contrast(own.reader, other.part, [&other.bytes, bytes]);
+    let when = if other.node == node {
+        " after its restart"
+    } else {
+        ""
+    };
     add_defect(format!(
-        "{DIFFERENT}\nafter {}, {} {verb} {theirs} and {node} {verb} {ours}\n\
-         `apply` must depend only on the state and the entry, and a snapshot must have the whole state",
+        "{DIFFERENT}\nafter {}, {} {verb} {theirs} and {node}{when} {verb} {ours}\n\
+         `apply` must depend only on the state and the entry, in every release, and a snapshot must have the whole state",
         name_of(&own),
         other.node
     ));

@@ -130,7 +130,7 @@ pub(crate) fn problems(is_service: bool) -> Vec<String> {
     let is_untried = |served: &Outcomes| served.successes > 0 && served.calm_successes == 0;
     if with(|run| is_untried(&run.evidence.served)) == Some(true) {
         warn(
-            "no call has succeeded after the faults, so the service may not recover from them; call it again after `heal`",
+            "no call has succeeded after the faults, so the service may not recover from them; call it again once `is_healed` is true",
         );
     }
     with(|run| run.evidence.problems()).unwrap_or_default()

@@ -60,6 +60,15 @@ impl Handlers {
         current.map(|it| it.subject.clone()).unwrap_or_default()
     }
 
+    /// Whether a call on another node waits for its proposal.
+    pub(super) fn has_call_proposing_beside(&self, node: &str) -> bool {
+        self.running.values().any(|it| {
+            it.activity.handler.source == Source::Proposal
+                && it.subject.key != TASK
+                && it.node != node
+        })
+    }
+
     fn current_source(&self) -> Option<Source> {
         Some(self.running.get(&self.current)?.activity.handler.source)
     }

@@ -9,12 +9,17 @@ use super::recording::{warn, with};
 const UNKNOWN_PERIOD: Duration = Duration::from_secs(20);
 /// A run waits for no longer period.
 const MAX_PERIOD: Duration = Duration::from_secs(60);
-/// Faults are aimed at tasks for at most so many periods after the others have ended.
+/// Faults are aimed at tasks for at most so many further periods.
 const AIMED_PERIODS: u32 = 3;
 /// How long after an aimed fault another node has taken over.
 const TAKEOVER: Duration = Duration::from_millis(1_500);
 /// How long the work of one period may take.
 const WORK: Duration = Duration::from_millis(500);
+
+/// For how many periods a seed leaves its tasks alone. A task's first action often finds nothing that it could harm.
+pub(super) fn unharmed_periods(seed: u64) -> u64 {
+    seed % 2
+}
 
 #[derive(Default)]
 pub(crate) struct Tasks {
@@ -62,12 +67,14 @@ impl Tasks {
         self.hit_at = is_hit.then_some(now).or(self.hit_at);
     }
 
-    fn overtime(&self, now: Duration, faults_end: Duration) -> Overtime {
+    fn overtime(&self, seed: u64, now: Duration, faults_end: Duration) -> Overtime {
         let period = match (self.has_acted, self.may_exist) {
             (true, _) => self.period,
             (false, true) => self.period.max(UNKNOWN_PERIOD),
             (false, false) => return Overtime::default(),
         };
+        let unharmed = period * unharmed_periods(seed) as u32 * u32::from(self.has_acted);
+        let faults_end = faults_end + unharmed;
         let aims_until = faults_end + period * AIMED_PERIODS;
         let disturbed_at = self.hit_at.map_or(faults_end, |hit| hit + TAKEOVER);
         // Elections that go on must not prolong the run for ever.
@@ -93,5 +100,5 @@ pub(super) fn note_sleep(span: Duration) {
 /// What the run on this thread does for its tasks now.
 #[doc(hidden)]
 pub fn overtime(faults_end: Duration) -> Overtime {
-    with(|run| run.tasks.overtime(run.now, faults_end)).unwrap_or_default()
+    with(|run| run.tasks.overtime(run.seed, run.now, faults_end)).unwrap_or_default()
 }

@@ -16,6 +16,8 @@ const CONTEXT: usize = 8;
 const MAX_FAULT_LINES: usize = 20;
 /// An excerpt has the last so many writes, failed writes and restores of a key, however long ago they were.
 const MAX_CHANGES: usize = 4;
+/// An excerpt has the last so many writes of tasks. They are rare, and a test mostly checks them at its end.
+const MAX_TASK_WRITES: usize = 20;
 
 /// Begins the line of a warning, which an excerpt always has.
 pub(super) const WARNING: &str = "WARNING";
@@ -113,7 +115,12 @@ impl Timeline {
         let all = all
             .flat_map(|event| [&*event.key, &*event.row])
             .filter(|key| !key.is_empty() && seen.insert(*key));
-        let named = Vec::from_iter(all.filter(|key| mentions(message, key)).take(MAX_KEYS));
+        let mut named = Vec::from_iter(all.filter(|key| mentions(message, key)).take(MAX_KEYS));
+        // What a task writes to a row follows from its proposals.
+        let is_of_task = |event: &Event| event.key == TASK && named.contains(&&*event.row);
+        if !named.contains(&TASK) && self.events.iter().any(is_of_task) {
+            named.push(TASK);
+        }
         if !named.is_empty() {
             return named;
         }
@@ -172,6 +179,10 @@ impl Timeline {
                 let changes = earlier.filter(|at| is_change(&self.events[**at]));
                 shown.extend(changes.take(MAX_CHANGES));
             }
+            let writes = find(&|event| {
+                event.topic == Topic::Write && event.key == TASK && event.row == *key
+            });
+            shown.extend(writes.into_iter().rev().take(MAX_TASK_WRITES));
             let windows = match wrong {
                 Some(_) => vec![(4 * CONTEXT, wrong, 0)],
                 None => vec![

@@ -43,7 +43,7 @@ const BUGS: [Planted<Bug>; 5] = [
     },
     Planted {
         bug: Bug::SnapshotOmitsField,
-        symptoms: &["copies of the replicated state differ"],
+        symptoms: &["copies of the replicated state differ", "after a repeat"],
         operations: &["(Deposit({ id: "],
     },
     Planted {
@@ -135,8 +135,8 @@ impl Handle<Deposit> for Accounts {
     }
 }
 
-/// Has the number and the total of the latest statement.
-type Store = FencedStore<(u64, u64)>;
+/// Has the latest statement: its number, that of the last closed one, and the total.
+type Store = FencedStore<(u64, u64, u64)>;
 
 struct Publisher {
     cluster: Cluster,
@@ -165,7 +165,7 @@ impl Publisher {
                 _ => last + 1,
             };
             let close = self.ledger.propose(&self.cluster, Entry::Close(number));
-            let write = self.store.write("statement", token, (number, total));
+            let write = self.store.write("statement", token, (number, last, total));
             if self.bug == Bug::LeaderClosesBeforeItWrites {
                 close.await?;
                 write.await?;
@@ -212,9 +212,10 @@ async fn test(cluster: &TestCluster, store: &Store) -> Result<(), BoxError> {
         cluster.sleep(Duration::from_millis(500)).await;
         assert_eq!(deposit(id).await, id, "the balance of ann after a repeat");
     }
-    let statements = [&[(0, 0)], &store.values("statement")[..]].concat();
+    let statements = [&[(0, 0, 0)], &store.values("statement")[..]].concat();
     for pair in statements.windows(2) {
-        let is_in_order = pair[0] <= pair[1] && pair[1].0 <= pair[0].0 + 1;
+        let is_in_order =
+            pair[0] <= pair[1] && pair[1].0 <= pair[0].0 + 1 && pair[1].0 == pair[1].1 + 1;
         assert!(is_in_order, "the values of statement are {statements:?}");
     }
     Ok(())
