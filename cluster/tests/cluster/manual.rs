@@ -439,7 +439,7 @@ mod services {
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicI64, Ordering};
 
-    use funk::typed::{Handle, Keeper, Typed};
+    use funk::typed::{Handle, Keeper, Replicated, StateMachine, Typed};
     use funk::{
         AcquireError, Client, LivenessChange, LivenessChecker, NodeId, OwnedShard, Request,
         ServiceRequest,
@@ -477,6 +477,55 @@ mod services {
 
     fn rollouts<Visit: Message>(keeper: impl Handle<Visit, State = Rooms>) {
         let service = Typed::new(keeper).handles::<Visit>().transfers_state();
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Stock(u32);
+
+    #[derive(Serialize, Deserialize)]
+    enum Change {
+        Add(u32),
+        TakeOne,
+    }
+
+    impl StateMachine for Stock {
+        type Entry = Change;
+        type Reply = Option<u32>;
+
+        fn apply(&mut self, change: Change) -> Option<u32> {
+            self.0 = match change {
+                Change::Add(count) => self.0.checked_add(count)?,
+                Change::TakeOne => self.0.checked_sub(1)?,
+            };
+            Some(self.0)
+        }
+    }
+
+    async fn replicated(builder: funk::Builder) -> Outcome {
+        let stock = Replicated::<Stock>::default();
+        let cluster = builder.state(stock.clone()).start().await?;
+
+        let left = stock.propose(&cluster, Change::TakeOne).await?;
+        let is_empty = stock.read(|stock| stock.0 == 0);
+        Ok(())
+    }
+
+    async fn sweep(cluster: &Cluster, token: funk::Epoch) {}
+
+    async fn lead(cluster: Cluster) {
+        while let Some(leadership) = cluster.wait_for_leadership().await {
+            leadership.run(sweep(&cluster, leadership.epoch())).await;
+        }
+    }
+
+    fn simulated_rollout(old: fn(funk::Builder, &sim::FencedStore) -> funk::Builder) {
+        use sim::{Check, FencedStore, TestCluster};
+
+        let (new, test) = (old, async |_: &TestCluster, _: &FencedStore| Ok(()));
+        Check::new(0..30)
+            .roll_back()
+            .run_service_rollout(FencedStore::default, old, new, test)
+            .unwrap();
     }
 
     async fn clients(cluster: Cluster, addresses: Vec<SocketAddr>) -> Outcome {

@@ -44,7 +44,7 @@ const BUGS: [Planted<Bug>; 5] = [
     Planted {
         bug: Bug::SnapshotOmitsField,
         symptoms: &["copies of the replicated state differ", "after a repeat"],
-        operations: &["(Deposit({ id: "],
+        operations: &["(Deposit({ id: ", "deposits: [],"],
     },
     Planted {
         bug: Bug::ApplyReadsClock,

@@ -232,7 +232,11 @@ impl Tracker {
         }
         let is_landmark = self.landmarks.is_unreached(arrival.name);
         self.landmarks.release(arrival.name);
-        let (was_behind, expected) = (self.is_behind, self.stored_counts());
+        // A `commit` beside a wait may reach the owner before or after it.
+        let has_same_commits = |point: &Point| point.commits == self.commits;
+        let is_comparable = self.position.point.as_ref().is_some_and(has_same_commits);
+        let expected = self.stored_counts().filter(|_| is_comparable);
+        let was_behind = self.is_behind;
         let was_parallel = self.position.is_parallel && arrival.is_ordered;
         let mut point = self.count(arrival);
         let is_position = self.pass(&point, arrival.found)?;
