@@ -232,11 +232,7 @@ impl Tracker {
         }
         let is_landmark = self.landmarks.is_unreached(arrival.name);
         self.landmarks.release(arrival.name);
-        // A `commit` beside a wait may reach the owner before or after it.
-        let has_same_commits = |point: &Point| point.commits == self.commits;
-        let is_comparable = self.position.point.as_ref().is_some_and(has_same_commits);
-        let expected = self.stored_counts().filter(|_| is_comparable);
-        let was_behind = self.is_behind;
+        let (was_behind, expected) = (self.is_behind, self.stored_counts());
         let was_parallel = self.position.is_parallel && arrival.is_ordered;
         let mut point = self.count(arrival);
         let is_position = self.pass(&point, arrival.found)?;
@@ -370,6 +366,8 @@ impl Tracker {
         if effects == Effects::NONE {
             return Ok(Verdict::Commit);
         }
+        // Changes beside a pending wait are a branch. A replay makes them after it has passed that wait.
+        self.is_irregular |= is_parallel;
         self.commits = self.commits.saturating_add(1);
         self.counts.writes = self.counts.writes.saturating_add(effects.writes);
         if self.position.point.is_none() {
