@@ -17,6 +17,8 @@ use crate::runner::{Subject, Topic, recording};
 
 /// How long a request or a response is in flight.
 const LATENCY_MS: (u64, u64) = (1, 4);
+/// How long after the next writer's first write a late one arrives. That first write often has the same value, and would hide it.
+const LATE_LAG: Duration = Duration::from_millis(100);
 /// How long the sender of a late write waits, until its connection breaks.
 const LATE_TIMEOUT_MS: (u64, u64) = (900, 1_500);
 /// The share of the writes that fail while faults happen.
@@ -32,7 +34,7 @@ const READ_FAILURE_RATE: f64 = 0.15;
 ///
 /// - Each request takes a few milliseconds.
 /// - **A write that was sent arrives,** even if its future is dropped, or its node is paused or killed. Faults are aimed at writes, and
-///   such a write is *late*: it arrives just after the next owner or leader has written its key, however long that takes.
+///   such a write is *late*: it arrives shortly after the next owner or leader has written its key, however long that takes.
 /// - The requests of one node for one key arrive in the order in which it has sent them, until it restarts.
 /// - While faults happen, some requests fail with [`StoreError::Unavailable`].
 ///
@@ -103,6 +105,8 @@ struct Write<V> {
     sender: Option<Id>,
     /// Its subject in the timeline, if a fault was aimed at it.
     late_for: Option<Subject>,
+    /// When a late write arrives, once another node has written its key.
+    due: Option<Duration>,
     outcome: Arc<OnceLock<Result<(), StoreError>>>,
 }
 
@@ -210,6 +214,7 @@ impl<V: Clone + fmt::Debug> FencedStore<V> {
                 value,
                 sender: sender(),
                 late_for,
+                due: None,
                 outcome: outcome.clone(),
             };
             // A write cannot overtake a late one of its node.
@@ -330,15 +335,21 @@ impl<V: fmt::Debug> Store<V> {
 
     /// Applies the writes that have arrived. No task does that, because a task would belong to a node and die with it.
     fn deliver(&mut self, until: Duration) {
+        let is_due = |time| move |late: &Write<V>| late.due.is_some_and(|due| due <= time);
         while let Some(next) = self.in_flight.first_entry()
             && next.key().0 <= until
         {
-            let write = next.remove();
+            let ((arrival, _), write) = next.remove_entry();
+            self.deliver_late(is_due(arrival));
             let (key, sender) = (write.key.clone(), write.sender);
             if self.apply(write) {
-                self.deliver_late(|late| late.key == key && late.sender != sender);
+                let all = self.late.iter_mut().map(|(_, late)| late);
+                for late in all.filter(|late| late.key == key && late.sender != sender) {
+                    late.due.get_or_insert(arrival + LATE_LAG);
+                }
             }
         }
+        self.deliver_late(is_due(until));
     }
 
     fn deliver_late(&mut self, arrives: impl Fn(&Write<V>) -> bool) {

@@ -43,7 +43,7 @@ const BUGS: [Planted<Bug>; 5] = [
     },
     Planted {
         bug: Bug::SnapshotOmitsField,
-        symptoms: &["copies of the replicated state differ", "after a repeat"],
+        symptoms: &["copies of the replicated state differ", "the balance of"],
         operations: &["(Deposit({ id: ", "deposits: [],"],
     },
     Planted {
