@@ -28,9 +28,14 @@ pub(crate) struct LedTerm {
     given_at: Time,
 }
 
+impl LedTerm {
+    fn is(&self, node: &Node, term: Term) -> bool {
+        (self.cluster, self.term) == (node.status.load().cluster, term)
+    }
+}
+
 fn led(node: &Node, term: Term) -> Option<LedTerm> {
-    let cluster = node.status.load().cluster;
-    lock(&node.led_term).filter(|led| (led.cluster, led.term) == (cluster, term))
+    lock(&node.led_term).filter(|led| led.is(node, term))
 }
 
 /// Waits until this term may be given out again.
@@ -52,8 +57,10 @@ pub(crate) async fn open(node: &Node, term: Term, base: Epoch) -> Epoch {
         };
         if let Some(token) = token {
             // Two tasks may have opened the term at once. With two tokens, one would lock the other out.
-            let token = led(node, term).map_or(token, |led| led.token);
-            *lock(&node.led_term) = Some(LedTerm {
+            let mut latest = lock(&node.led_term);
+            let first = latest.filter(|led| led.is(node, term));
+            let token = first.map_or(token, |led| led.token);
+            *latest = Some(LedTerm {
                 cluster: node.status.load().cluster,
                 term,
                 token,
