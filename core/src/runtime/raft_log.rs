@@ -24,7 +24,12 @@ pub(super) fn without_heartbeats(task: BoxFuture<'static, ()>) -> BoxFuture<'sta
     {
         return task;
     }
-    let filter = Filter(tracing::dispatcher::get_default(Dispatch::clone));
+    let current = tracing::dispatcher::get_default(Dispatch::clone);
+    // A new subscriber makes `tracing` ask about each call site again, so tasks share that of the task that spawns them.
+    let filter = match current.is::<Filter>() {
+        true => current,
+        false => Dispatch::new(Filter(current)),
+    };
     task.with_subscriber(filter).boxed()
 }
 
