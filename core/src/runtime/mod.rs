@@ -38,6 +38,7 @@ pub(crate) mod raft;
 mod raft_log;
 mod spawn_on_drop;
 pub(crate) mod standby;
+mod system_clock;
 mod time_slice;
 pub(crate) mod timer;
 mod worker;
@@ -46,6 +47,7 @@ pub(crate) use essential::Supervisor;
 use essential::{TaskGroup, panic_message};
 pub(crate) use spawn_on_drop::SpawnOnDrop;
 use standby::on_local_reactor;
+use system_clock::{system_monotonic, system_now};
 pub(crate) use timer::Timer;
 pub(crate) use worker::Worker;
 
@@ -588,44 +590,6 @@ impl<F: Future> Future for Gated<F> {
 fn scaled(span: Duration, rate: f64) -> Duration {
     let nanos = span.as_secs() * 1_000_000_000 + u64::from(span.subsec_nanos());
     Duration::from_nanos((nanos as f64 * rate + 0.5) as u64)
-}
-
-#[cfg(target_os = "linux")]
-fn system_now() -> Time {
-    clock(rustix::time::ClockId::Boottime)
-}
-
-#[cfg(target_os = "linux")]
-fn system_monotonic() -> Duration {
-    clock(rustix::time::ClockId::Monotonic).since(Time::default())
-}
-
-#[cfg(any(target_os = "linux", target_vendor = "apple"))]
-fn clock(id: rustix::time::ClockId) -> Time {
-    let now = rustix::time::clock_gettime(id);
-    Time(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
-}
-
-/// Apple's CLOCK_MONOTONIC counts sleep, whereas the standard library's clock does not.
-#[cfg(target_vendor = "apple")]
-fn system_now() -> Time {
-    // The system derives it from the wall clock and the time of boot. A correction of those must not move it back.
-    static LATEST: AtomicU64 = AtomicU64::new(0);
-    let Time(now) = clock(rustix::time::ClockId::Monotonic);
-    Time(now.max(LATEST.fetch_max(now, Ordering::Relaxed)))
-}
-
-// Elsewhere the standard library's clock serves for both, and may stop in suspend.
-#[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
-fn system_now() -> Time {
-    Time::default() + system_monotonic()
-}
-
-#[cfg(not(target_os = "linux"))]
-#[allow(clippy::disallowed_methods, reason = "the seam itself")]
-fn system_monotonic() -> Duration {
-    static ORIGIN: OnceLock<std::time::Instant> = OnceLock::new();
-    ORIGIN.get_or_init(std::time::Instant::now).elapsed() + Duration::from_secs(1)
 }
 
 #[cfg(test)]
