@@ -1,4 +1,4 @@
-//! What a simulation learns about the copies of a replicated state. This is not public API.
+//! The encoding of a replicated state, and what a simulation learns about its copies. This is not public API.
 
 /// How much of a body or an entry the timeline shows.
 const MAX_QUOTED_BYTES: usize = 60;
@@ -21,6 +21,8 @@ pub struct Reader {
     pub as_value: fn(Part, &[u8]) -> Option<String>,
     /// Whether two snapshots may be of equal states. The order of a hash table differs between nodes.
     pub are_alike: fn(&[u8], &[u8]) -> bool,
+    /// Fails for an entry at which the state would stop its node.
+    pub check_entry: fn(&[u8]) -> Result<(), String>,
 }
 
 impl Reader {
@@ -28,6 +30,7 @@ impl Reader {
     pub const BYTES: Self = Self {
         as_value: |_, _| None,
         are_alike: |one, other| one == other || byte_counts(one) == byte_counts(other),
+        check_entry: |_| Ok(()),
     };
 
     /// The value, or else the start of the bytes.

@@ -1,15 +1,18 @@
 //! A typed replicated state through rollouts, and what the simulator finds out about its copies.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use funk_cluster::node::runtime::Environment;
+use funk_cluster::node::transport::memory::MemoryNetwork;
 use funk_cluster::node::typed::{Replicated, StateMachine};
 use funk_cluster::node::{Applied, Builder, ReplicatedState, RestoreError, Storage};
-use funk_cluster::node::{Request, Service, ServiceError, ServiceRequest};
+use funk_cluster::node::{Request, Service, ServiceError, ServiceRequest, ShardId};
 use funk_cluster::sim::{Check, Disk, End, SimCluster, SimulationConfig, TestCluster};
-use funk_cluster::{BoxError, Bytes};
+use funk_cluster::{BoxError, Bytes, Cluster};
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use crate::verdicts::{assert_has, calm};
@@ -188,4 +191,18 @@ fn large_copies_are_compared() {
         &run(true).unwrap_err().failure.reason,
         "copies of the replicated state differ",
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_that_a_typed_state_cannot_read_stop_only_their_proposer() {
+    let sum = Replicated::<Sum<1>>::default();
+    let builder = Cluster::builder("shop", "n1").transport(MemoryNetwork::new().transport());
+    let builder = builder.storage(Storage::memory()).state(sum.clone());
+    let cluster = builder.start().await.unwrap();
+    let guard = cluster.wait_for_shard(ShardId(0)).await.unwrap();
+    for proposal in [cluster.propose("").boxed(), guard.propose("").boxed()] {
+        let panic = AssertUnwindSafe(proposal).catch_unwind().await.unwrap_err();
+        assert_has(panic.downcast_ref::<String>().unwrap(), "`Replicated`");
+    }
+    assert_eq!(sum.propose(&cluster, 2).await, Ok(2));
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_history::copies::Reader;
 use tokio::sync::{broadcast, oneshot};
 
 use super::guard::ShardGuard;
@@ -302,20 +301,17 @@ impl Cluster {
     /// After [`ProposeError::Ambiguous`] and [`ProposeError::Stopped`] the entry may be applied, now or later. After any other
     /// error it is never applied. Gives up after [`PROPOSE_DEADLINE`](crate::limits::PROPOSE_DEADLINE).
     ///
+    /// # Panics
+    ///
+    /// If the node's state is a [`Replicated`](crate::typed::Replicated) that cannot read the entry. Nothing is proposed then.
+    ///
     /// # Cancel safety
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        self.propose_as(bytes.into(), Reader::BYTES).await
-    }
-
-    /// [`propose`](Self::propose) for an entry that `reader` can show in a simulation.
-    pub(super) async fn propose_as(
-        &self,
-        entry: Bytes,
-        reader: Reader,
-    ) -> Result<Proposed, ProposeError> {
-        let trace = simulated::begin_proposal(None, &entry, reader);
+        let entry = bytes.into();
+        proposals::assert_readable(&self.node, &entry);
+        let trace = simulated::begin_proposal(None, &entry, self.node.reader);
         let entry = application_entry(entry);
         let propose =
             proposals::propose_in(&self.node, leadership::term_of_task(&self.node), entry);

@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_history::copies::Reader;
 
 use crate::node::Node;
 use crate::node::routing::{Entry, Handle, Resumption, TableRef};
@@ -339,26 +338,22 @@ impl ShardGuard {
     /// A service that returns this error as its own should tell its caller whether the entry may be applied:
     /// [`CallError::Service`](crate::CallError::Service) does not.
     ///
+    /// # Panics
+    ///
+    /// If the node's state is a [`Replicated`](crate::typed::Replicated) that cannot read the entry. Nothing is proposed then.
+    ///
     /// # Cancel safety
     ///
     /// Not cancel safe: if the future is dropped, the entry may still be applied. The node serves the next request for the shard
     /// only once that is decided.
     pub async fn propose(&self, bytes: impl Into<Bytes>) -> Result<Proposed, ProposeError> {
-        self.propose_as(bytes.into(), Reader::BYTES).await
-    }
-
-    /// [`propose`](Self::propose) for an entry that `reader` can show in a simulation.
-    pub(super) async fn propose_as(
-        &self,
-        entry: Bytes,
-        reader: Reader,
-    ) -> Result<Proposed, ProposeError> {
         if !self.is_valid() {
             return Err(ProposeError::Lapsed);
         }
         let guard = Some((self.shard(), self.epoch()));
-        let node = self.node();
-        let trace = simulated::begin_proposal(guard, &entry, reader);
+        let (node, entry) = (self.node(), bytes.into());
+        proposals::assert_readable(node, &entry);
+        let trace = simulated::begin_proposal(guard, &entry, node.reader);
         let propose = proposals::propose(node, guard, entry, Urgency::Immediate);
         let result = node.environment.scope(propose).await;
         simulated::end_proposal(&trace, &result);

@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use funk_history::copies::Reader;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 use crate::api::service::ErasedService;
@@ -114,6 +115,8 @@ pub(crate) struct Node {
     pub(crate) open_writes: OpenWrites,
     pub(crate) barriers: Barriers,
     pub(crate) led_term: Mutex<Option<leadership::LedTerm>>,
+    /// That of the program's replicated state.
+    pub(crate) reader: Reader,
     pub(crate) counters: SharedCounters,
     pub(crate) metrics: Metrics,
     /// Recent changes of the shard map.

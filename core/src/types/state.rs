@@ -112,7 +112,7 @@ pub trait ReplicatedState: Send + 'static {
     /// Replaces the whole state with that of a snapshot.
     fn restore(&mut self, snapshot: Bytes) -> Result<(), RestoreError>;
 
-    /// Shows and compares its bytes, for the reports of simulations.
+    /// Checks its entries, and shows and compares its bytes in simulations.
     #[doc(hidden)]
     fn reader(&self) -> Reader {
         Reader::BYTES

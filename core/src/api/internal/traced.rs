@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use funk_history::copies::{Application, Part, quoted};
+use funk_history::copies::{Application, Part, Reader, quoted};
 use funk_history::trace::{self, Activity, Handler, Source, Stage, Trace};
 
 use crate::api::handle::Cluster;
@@ -298,6 +298,10 @@ fn begin_state_hook(name: &str, detail: impl FnOnce() -> String) -> Trace {
 }
 
 impl ReplicatedState for TracedState {
+    fn reader(&self) -> Reader {
+        self.inner.reader()
+    }
+
     fn apply(&mut self, entry: Applied<'_>) -> Bytes {
         let reader = self.inner.reader();
         let trace = begin_state_hook("apply", || {

@@ -147,7 +147,7 @@ impl<S: StateMachine> Replicated<S> {
         entry: S::Entry,
     ) -> Result<S::Reply, EntryError> {
         let bytes = encode_entry(&entry)?;
-        decode_reply(cluster.propose_as(bytes, reader::<S>()).await?)
+        decode_reply(cluster.propose(bytes).await?)
     }
 
     /// Proposes an entry as [`ShardGuard::propose`] does, so it has an effect only while this node owns the shard.
@@ -165,7 +165,7 @@ impl<S: StateMachine> Replicated<S> {
         entry: S::Entry,
     ) -> Result<S::Reply, EntryError> {
         let bytes = encode_entry(&entry)?;
-        decode_reply(guard.propose_as(bytes, reader::<S>()).await?)
+        decode_reply(guard.propose(bytes).await?)
     }
 
     fn change<R>(&self, change: impl FnOnce(&mut S) -> R) -> R {
@@ -176,10 +176,7 @@ impl<S: StateMachine> Replicated<S> {
 impl<S: StateMachine> ReplicatedState for Replicated<S> {
     fn apply(&mut self, applied: Applied<'_>) -> Bytes {
         // A copy that skipped the entry would differ from the others, so the node must stop.
-        let entry = decode_entry(applied.bytes).unwrap_or_else(|reason| {
-            let name = type_name::<S::Entry>();
-            panic!("the entry is no `{name}` of this release: {reason}")
-        });
+        let entry = decode_entry(applied.bytes).unwrap_or_else(|reason| panic!("{reason}"));
         let reply = self.change(|state| state.apply(entry));
         // The proposer cannot decode an empty reply, and reports that.
         encode(&reply).unwrap_or_else(|reason| {
@@ -236,11 +233,15 @@ fn decode_entry<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     let entry = serde_ignored::deserialize(&mut deserializer, |path| {
         unknown = Some(path.to_string());
     });
-    match (entry, unknown) {
-        (Ok(entry), None) => Ok(entry),
-        (Ok(_), Some(path)) => Err(format!("it has the unknown field `{path}`")),
-        (Err(error), _) => Err(error.to_string()),
-    }
+    let reason = match (entry, unknown) {
+        (Ok(entry), None) => return Ok(entry),
+        (Ok(_), Some(path)) => format!("it has the unknown field `{path}`"),
+        (Err(error), _) => error.to_string(),
+    };
+    let name = type_name::<T>();
+    Err(format!(
+        "the entry is no `{name}` of this release: {reason}"
+    ))
 }
 
 fn decode_reply<T: DeserializeOwned>(proposed: Proposed) -> Result<T, EntryError> {
@@ -259,6 +260,7 @@ fn reader<S: StateMachine>() -> Reader {
             Part::Snapshot => shown::<S>(bytes),
         },
         are_alike,
+        check_entry: |bytes| decode_entry::<S::Entry>(bytes).map(drop),
     }
 }
 

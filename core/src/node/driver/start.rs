@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
+use funk_history::copies::Reader;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 use super::hooks::Hooks;
@@ -72,6 +73,7 @@ async fn start_node(
         settings,
         parts,
     } = checked;
+    let reader = parts.state.as_ref().map_or(Reader::BYTES, |it| it.reader());
     let state = SharedState::new(parts.state, parts.extension_state).map_err(|error| {
         StartError::Raft(format!(
             "the application cannot take a snapshot of its empty state: {error}"
@@ -182,6 +184,7 @@ async fn start_node(
         open_writes: OpenWrites::new(&environment),
         barriers: Default::default(),
         led_term: Mutex::default(),
+        reader,
         open_calls: OpenCalls::new(commands_sender),
         proposals: Semaphore::new(MAX_PROPOSALS_IN_FLIGHT),
         counters: SharedCounters::default(),

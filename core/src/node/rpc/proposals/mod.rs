@@ -129,6 +129,13 @@ pub(crate) async fn propose(
     submit(node, request).await
 }
 
+/// Panics if the program's replicated state cannot read this entry. Once committed, it would stop every node, in every release.
+pub(crate) fn assert_readable(node: &Node, entry: &[u8]) {
+    if let Err(reason) = (node.reader.check_entry)(entry) {
+        panic!("{reason}; propose it through the `Replicated` that `Builder::state` has got");
+    }
+}
+
 /// Proposes an entry without a guard. With `own_term`, it is appended only while this node leads that term (rule P9).
 pub(crate) async fn propose_in(
     node: &Arc<Node>,
