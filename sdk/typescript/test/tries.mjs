@@ -214,8 +214,9 @@ guarded.job('unmarked', async (job) => {
 // The second attempt reaches a stored step after a new one that was retried. Only a job with parallel steps may do that.
 guarded.job('reordered', async (job) => {
   if (runsOf(job).length > 0) await job.step('new', () => credit(job, 'new'), { backoff: 0.001 });
-  const beside = runsOf(job).length === 0 && job.step('beside', () => {});
-  await Promise.all([beside, job.step('stored', () => runsOf(job).push('stored'))]);
+  await job.step('stored', () => runsOf(job).push('stored'));
+  // Only a higher version may have a new step before a stored one.
+  guarded.definition.jobSettings('reordered').version = 2;
   if (runsOf(job).length === 1) throw new Busy();
   job.setResult(runsOf(job));
 }, { markSteps: false });
