@@ -517,7 +517,7 @@ funk::declare_mutants! {
     RenamedStepRunsAgain = "renamed-step-runs-again",
     /// A new step begins while other branches have yet to reach their stored steps (rule W31).
     EarlyStepRuns = "early-step-runs",
-    /// A job goes on although it has made another number of changes before its position (rule W32).
+    /// A job continues although it has made another number of changes before its position (rule W32).
     MovedChangeUnnoticed = "moved-change-unnoticed",
     /// A replay makes a call that no earlier attempt has made (rule W32).
     NewCallUnnoticed = "new-call-unnoticed",

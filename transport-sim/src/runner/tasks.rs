@@ -77,7 +77,7 @@ impl Tasks {
         let faults_end = faults_end + unharmed;
         let aims_until = faults_end + period * AIMED_PERIODS;
         let disturbed_at = self.hit_at.map_or(faults_end, |hit| hit + TAKEOVER);
-        // Elections that go on must not prolong the run for ever.
+        // Repeated elections must not prolong the run for ever.
         let begun_at = self.begun_at.min(aims_until + TAKEOVER);
         let is_waiting = now < faults_end.max(disturbed_at).max(begun_at) + period + WORK;
         Overtime {

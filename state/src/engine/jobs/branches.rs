@@ -75,7 +75,7 @@ impl Landmarks {
         }
     }
 
-    /// The attempt has gone on to something new, so nothing waits for the others.
+    /// The attempt has reached something new, so nothing waits for the others.
     pub(super) fn abandon(&mut self) {
         self.earlier.clear();
         self.later.clear();
