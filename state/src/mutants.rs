@@ -521,6 +521,8 @@ funk::declare_mutants! {
     MovedChangeUnnoticed = "moved-change-unnoticed",
     /// A replay makes a call that no earlier attempt has made (rule W32).
     NewCallUnnoticed = "new-call-unnoticed",
+    /// A replay commits the changes again that were made beside a pending step or wait (rule W33).
+    FlushedChangeRepeats = "flushed-change-repeats",
     /// A new version lets a new wait take the events of later rounds (rule W26).
     NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).

@@ -87,6 +87,7 @@ pub(super) fn step(
         }
         ("DELETE", ["waits"]) => Step::AbandonWait,
         ("POST", ["replay"]) => Step::Replay,
+        ("POST", ["flush"]) => Step::Flush,
         ("POST", ["suspend"]) => Step::Suspend,
         ("GET", ["steps", step]) => Step::Get(name(step)?),
         ("GET", ["steps", step, "id"]) => Step::GetId(name(step)?),

@@ -232,6 +232,8 @@ pub(super) enum Step {
         seen: Option<u32>,
     },
     AbandonWait,
+    /// Commits what the job has changed beside a pending step or wait.
+    Flush,
     Suspend,
     SetResult(Bytes),
     Keep {
@@ -260,6 +262,7 @@ impl Step {
                 | Self::Fail(_, _, Some(_))
                 | Self::Wait { .. }
                 | Self::Replay
+                | Self::Flush
                 | Self::Suspend
         )
     }

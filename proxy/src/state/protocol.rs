@@ -142,7 +142,7 @@ impl Handlers {
             (
                 _,
                 "steps" | "waits" | "sleeps" | "events" | "races" | "suspend" | "result" | "fail"
-                | "replay" | "keep" | "version",
+                | "replay" | "keep" | "version" | "flush",
                 _,
             ) => Operation::Step(step(method, path, query, body, now)?),
             ("PUT", "expiry", None) => {

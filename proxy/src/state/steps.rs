@@ -187,6 +187,7 @@ impl Step {
                 return Ok((reply, turn));
             }
             Self::AbandonWait => job.abandon_wait(),
+            Self::Flush => blob.store_notes(job, false).await?,
             Self::Suspend => return job.suspend().map(|()| (SUSPENDED, None)),
             Self::SetResult(result) => blob.set_result(job, result).await?,
             // The owner keeps such a job unasked.

@@ -78,6 +78,8 @@ export class Attempt {
   /** Those of them that are pending, by name. Each function says whether its operation can continue. */
   readonly #pending = new Map<string, () => boolean>();
   #actions = 0;
+  /** How many calls of other entities the job's own code has in flight. */
+  #ownCalls = 0;
   /** How many of the actions have a step or a wait of their own open. */
   #blocked = 0;
   readonly #steps = new Set<string>();
@@ -92,7 +94,7 @@ export class Attempt {
   readonly #raised = new Map<string, Raised>();
   readonly #rejections = new Rejections();
   readonly #replay = new Replay();
-  readonly #turns = new Turns(() => this.session.awaitCalls());
+  readonly #turns = new Turns(() => this.session.awaitCalls(), () => this.#settle());
   readonly #due: Due;
   /** Set while steps may begin without a mark. */
   #permits: Permits | undefined;
@@ -116,6 +118,11 @@ export class Attempt {
   /** The try whose action is calling. */
   get caller(): Try | undefined {
     return enclosingTry(this.session);
+  }
+
+  /** Whether the action of any step is running. */
+  get isActing(): boolean {
+    return this.#actions > 0;
   }
 
   /** Collects the rejections of the calling code. */
@@ -214,6 +221,36 @@ export class Attempt {
     });
     // Inside an action it does settle, because that step has to end too.
     return reportIfIgnored(caller ? ended : ended.finally(() => this.#failure && never()));
+  }
+
+  /** The same for a call of another entity. */
+  trackCall<R>(send: () => Promise<R>): Promise<R> {
+    if (this.caller) return this.track(send);
+    return this.track(() => {
+      this.#ownCalls++;
+      return send().finally(() => this.#ownCalls--);
+    });
+  }
+
+  /**
+   * Lets the job's own code run until it is blocked, and commits its changes. So they form the same transactions in each attempt (rule W33).
+   *
+   * Call it again after a promise, which never rejects.
+   */
+  #settle(): Promise<unknown> | undefined {
+    const { session } = this;
+    const { own } = session;
+    if (this.#failure || this.#hasReturned || session.isSuspended || own.mayBelongToTry) return undefined;
+    // Beside running steps, that would make the calls of all branches wait for each other.
+    if (this.#ownCalls > 0 && !this.isActing) return this.#until(() => this.#ownCalls === 0 || this.isActing || !!this.#failure).then(() => nextTurn());
+    if (own.requests > 0) return session.awaitCalls().then(() => nextTurn());
+    if (!own.hasChanges || own.failure) return undefined;
+    return this.#update ?? this.orAbort(() => session.flush()).catch(() => {});
+  }
+
+  /** A pending step or wait must not commit half of what the job's own code is changing. */
+  async #beforeAskingAgain(): Promise<void> {
+    for (let settled; (settled = this.#settle()); ) await settled;
   }
 
   /** Runs a step, a wait or a race of the job, and holds its outcome back until its turn. */
@@ -370,6 +407,7 @@ export class Attempt {
       if (outcome === 'lost') throw raceIsOver();
       if (outcome === 'pending') await this.#idle(plan.name, caller, cancel);
       if (outcome === 'early') await sleep(EARLY_MS);
+      if (typeof outcome === 'string' && !caller) await this.#beforeAskingAgain();
       if (typeof outcome === 'string') continue;
       if ('result' in outcome) return outcome.result;
       this.#raised.delete(plan.name);
@@ -442,6 +480,7 @@ export class Attempt {
     const { session } = this;
     cancel?.throwIfAborted();
     this.#actions++;
+    const [turn, hadChanges] = [this.#turns.next, session.own.hasChanges];
     const action: StepPlan<R>['action'] = async (...parameters) => {
       const result = await plan.action(...parameters);
       // Later attempts skip this action, and so would never finish the steps that it has not awaited.
@@ -460,6 +499,8 @@ export class Attempt {
       return result;
     } finally {
       this.#actions--;
+      // Without an outcome meanwhile, the job's own code has had no reason to run.
+      session.own.mayBelongToTry ||= !hadChanges && !session.own.isEmpty && !session.own.isLocked && turn === this.#turns.next;
       if (current.nested > 0) this.#blocked--;
       current.isRunning = false;
       current.rejections.close();
@@ -506,6 +547,7 @@ export class Attempt {
       reply ??= await this.#send(() => session[this.#holdsChanges(caller) ? 'askAgain' : 'wait'](this.#transactionOf(caller), path, body), cancel);
       for (let isDecided; reply.status === PENDING || reply.status === EARLY; ) {
         await (reply.status === EARLY ? sleep(EARLY_MS) : this.#idle(WAIT, caller, cancel, (isDecided ??= start?.())));
+        if (!caller) await this.#beforeAskingAgain();
         if (this.#failure) throw ENDED;
         this.#due.forget(WAIT);
         reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);

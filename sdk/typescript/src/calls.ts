@@ -63,7 +63,7 @@ export function call<Reply>(session: Session | undefined, kind: string, key: str
   const send = () => sendCall(session, kind, key, message, options);
   const attempt = session?.isClosed ? undefined : session?.attempt;
   // A job or a try must not end, or begin to wait, before a call that it has not awaited.
-  return attempt && !attempt.caller?.transaction.isClosed ? attempt.track(send) : send();
+  return attempt && !attempt.caller?.transaction.isClosed ? attempt.trackCall(send) : send();
 }
 
 async function sendCall<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {

@@ -157,6 +157,7 @@ export class Session {
       if (this.#isClosed) this.onLateWrite();
       return undefined;
     }
+    if (caller === this.own && this.attempt?.isActing && running.getStore() !== this) caller.mayBelongToTry = true;
     return caller;
   }
 
@@ -333,6 +334,11 @@ export class Session {
     return this.#commitSent(caller, operation('POST', path, body));
   }
 
+  /** Commits what the job's own code has changed beside a pending step or wait. */
+  flush(): Promise<Reply> {
+    return this.#end(this.own, 'commit', operation('POST', '/flush'));
+  }
+
   /** Gives the pending wait up. */
   abandonWait(): Promise<Reply> {
     return this.#commitSent(this.own, operation('DELETE', '/waits'), COMMIT);
@@ -354,7 +360,7 @@ export class Session {
   /**
    * Ends a try, and commits its changes with its result.
    *
-   * With `takesOwn` the unsent writes of the job's own code go along, because a callback of the action may have lost its context.
+   * With `takesOwn` the unsent writes of the job's own transaction go along, if they may come from a callback of the action.
    */
   finishTry(caller: Transaction, path: string, result: Stored, takesOwn: boolean): Promise<Reply> {
     const { own } = this;
@@ -362,7 +368,7 @@ export class Session {
     this.checkOpen(caller);
     // A conflict would discard them.
     const hasLostLock = caller.isLocked && caller.commitsBeforeLock !== this.#commits;
-    if (!takesOwn || own.isEmpty || own.isLocked || own.failure || hasLostLock) return this.#end(caller, 'result', last);
+    if (!takesOwn || !own.mayBelongToTry || own.isEmpty || own.isLocked || own.failure || hasLostLock) return this.#end(caller, 'result', last);
     caller.absorb(own);
     const { writes, callbacks } = caller.end();
     caller.isClosed = true;
@@ -513,8 +519,10 @@ export class Session {
         throw error;
       } finally {
         if (this.#lastCall === call) this.#lastCall = undefined;
+        if (!sendLast) transaction.requests--;
       }
     };
+    if (!sendLast) transaction.requests++;
     const call: Promise<Reply> = Promise.resolve(this.#lastCall).then(send, send);
     this.#lastCall = call;
     return call;

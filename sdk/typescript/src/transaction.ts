@@ -12,6 +12,10 @@ export class Transaction {
   /** How many commits its session had sent by then. */
   commitsBeforeLock = 0;
   hasSentWrites = false;
+  /** How many of its requests are in flight, apart from those for steps and waits. */
+  requests = 0;
+  /** Whether its writes may come from a callback that has lost the context of its step. */
+  mayBelongToTry = false;
   /** How often it has been committed or rolled back. */
   ends = 0;
   /** How many replacements of the value have been requested, and the number of the last that has taken effect. A deletion is one too. */
@@ -88,7 +92,7 @@ export class Transaction {
     const ended = { writes: this.take(), callbacks: this.afterCommit.splice(0) };
     this.ends++;
     this.cache = {};
-    this.isLocked = this.hasSentWrites = false;
+    this.isLocked = this.hasSentWrites = this.mayBelongToTry = false;
     return ended;
   }
 

@@ -27,6 +27,8 @@ export class Turns {
   constructor(
     /** Returns once the requests in flight have ended, and whether there were any. */
     private readonly awaitCalls: () => Promise<boolean>,
+    /** Returns a promise unless the job's own code is blocked, and has no changes left to commit. */
+    private readonly settle: () => Promise<unknown> | undefined,
   ) {}
 
   /** The turn after the last error that the job has awaited. It cannot have acted on a later one (rule W6). */
@@ -36,6 +38,11 @@ export class Turns {
       if (turn < this.#seen) this.#errors.delete(turn);
     }
     return this.#seen;
+  }
+
+  /** Rises with each outcome that the job gets. */
+  get next(): number {
+    return this.#next;
   }
 
   noteError(turn: number | undefined, promise: Promise<unknown>): void {
@@ -67,7 +74,11 @@ export class Turns {
     this.#isScheduled = false;
     const next = this.#next;
     const resolve = this.#held.get(next);
-    if (resolve) {
+    const settled = resolve && this.settle();
+    if (settled) {
+      this.#isScheduled = true;
+      void settled.then(() => process.nextTick(() => this.#deliver()));
+    } else if (resolve) {
       clearTimeout(this.#gap);
       this.#gap = undefined;
       this.#held.delete(this.#next++);

@@ -38,14 +38,18 @@ pub(crate) struct Position {
     pub(crate) point: Option<Point>,
     /// The number of explicit commits with changes, before and after it.
     pub(crate) commits: u32,
-    /// The number of changes that steps and waits have committed for the job's own code.
+    /// The number of changes that steps, waits and flushes have committed for the job's own code.
     pub(crate) carried: u32,
+    /// That number after the last flush (rule W33).
+    pub(crate) flushed: u32,
     /// Those of the last of these transactions. Without a point, those of the first explicit commits.
     pub(crate) fingerprints: Vec<u64>,
     /// The version of the code that has come so far, or 0 if its program does not report versions (rule W26).
     pub(crate) version: u32,
     /// Whether the job has parallel branches, which reach their steps in any order.
     pub(crate) is_parallel: bool,
+    /// Whether the point is a wait that has run beside other branches, so that their commits may precede or follow it.
+    pub(crate) had_branches: bool,
     /// Whether a higher version has left the old path, and has yet to pass the changes that were carried on it (rule W26).
     pub(crate) is_in_doubt: bool,
     /// The step or wait at which a higher version has left the old path, until the job reaches it after all (rule W26).

@@ -143,6 +143,19 @@ class Generator:
         self.is_in_branch = was_in_branch
         return {"op": "parallel", "branches": branches, **({"group": True} if self.chance(0.5) else {})}
 
+    def beside(self, may_wait: bool) -> Block:
+        """Changes the entity while a step or a wait is pending in the background (W33)."""
+        retried = {"op": "step", "name": self.name("s"), "tries": ["delay throw", "delay throw", "return"], "attempts": 3}
+        slow = {"op": "step", "name": self.name("s"), "tries": [self.random.choice(("delay return", "hold return"))]}
+        background = self.random.choice([retried, slow, *[self.sleep() | {"timeout": max(TIMEOUTS)}] * 2 * may_wait])
+
+        def effects(count: int) -> Block:
+            return [{"op": "effect", "name": self.name("e"), "how": self.random.choice(("write", "send"))} for _ in range(count)]
+
+        first = {"op": "step", "name": self.name("s"), "tries": ["return"]}
+        branches = [[background], [first, *effects(self.random.randint(1, 2))]]
+        return [{"op": "parallel", "branches": branches}, *effects(self.random.randint(0, 1))]
+
     def edited(self, first: Json, second: Json) -> Block:
         label = self.name("d")
         return [first | {"only": 1, "edit": label}, second | {"only": 2, "edit": label}]
@@ -214,6 +227,7 @@ class Generator:
         weights |= {"catch": 2.5, "parallel": 2.5 * may_branch} if depth else {}
         weights |= {"restart": 0.5, "fail": 0.8, "unawaited": 2 * (may_branch and not self.released.sdk and not self.follows_reads)} if is_alone else {}
         if depth and is_alone:
+            weights |= {"beside": 1.5 * (may_branch and self.has_effects and not (self.released.owner or self.released.sdk or self.has_unawaited))}
             # A job that the last release has begun has no recorded reads, but its loops must go on.
             weights |= {"loop": 2.5 * self.follows_reads}
             weights |= {} if self.released.owner or self.has_unawaited else {"rewrite": 1.5 * self.has_effects + self.follows_reads, "branch": 5 * self.follows_reads}
@@ -230,6 +244,8 @@ class Generator:
                 operation = self.unawaited_step()
             case "effect":
                 return self.effect(may_read=is_alone)
+            case "beside":
+                return self.beside(may_wait)
             case "rewrite":
                 return self.rewrite(depth, may_wait)
             case "branch":

@@ -297,10 +297,12 @@ impl Session {
         if !self.journals.can_commit() {
             return Err(Fault::outdated());
         }
-        if let Some(job) = &self.admission.job {
-            job.reach_end(self.journals.effects())?;
-        }
-        self.check_merges()
+        let Some(job) = &self.admission.job else {
+            return self.check_merges();
+        };
+        let effects = self.journals.effects();
+        let verdict = job.reach_end(effects)?;
+        Box::pin(self.follow(verdict, effects)).await
     }
 
     /// Makes the open transaction have the current branch's journal, and nothing else. Cancel safe.

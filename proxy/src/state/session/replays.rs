@@ -102,8 +102,9 @@ impl Session {
         let Some(job) = self.admission.job.clone() else {
             return Ok(());
         };
-        if let Operation::Step(Step::Begin { seen, .. } | Step::Wait { seen, .. }) = operation
-            && seen.is_some()
+        if let Operation::Step(
+            Step::Begin { seen: Some(_), .. } | Step::Wait { seen: Some(_), .. } | Step::Flush,
+        ) = operation
         {
             job.rely_on_reports();
         }
@@ -137,9 +138,18 @@ impl Session {
             Operation::Commit if self.journals.is_own_code() => {
                 self.lock().await?.reach_commit(&job, effects).await
             }
+            Operation::Step(Step::Flush | Step::Suspend) => {
+                self.lock().await?.reach_flush(&job, effects).await
+            }
             _ => Ok(Verdict::Commit),
         };
-        if verdict.map_err(|error| job.excuse(error))? == Verdict::Commit {
+        let verdict = verdict.map_err(|error| job.excuse(error))?;
+        self.follow(verdict, effects).await
+    }
+
+    /// Prepares the current branch's transaction for its commit, which has no changes if they are repeats.
+    pub(super) async fn follow(&mut self, verdict: Verdict, effects: Effects) -> Result<(), Fault> {
+        if verdict == Verdict::Commit {
             return self.check_merges();
         }
         if effects != Effects::NONE {

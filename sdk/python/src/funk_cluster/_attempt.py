@@ -107,6 +107,8 @@ class Attempt:
         # The last exception of each step, oldest first.
         self._raised: dict[str, BaseException] = {}
         self._replay = Replay()
+        # One item for each explicit commit or rollback that waits for its turn or its reply.
+        self._ends: list[None] = []
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
 
@@ -169,11 +171,15 @@ class Attempt:
 
     async def end(self, how: Literal["commit", "rollback"]) -> None:
         own = self._session.current
-        async with self._branches.turn():
-            self._check_wanted()
-            # This commit may cancel or replace the job.
-            self._permit = None
-            await self._run(own, own.end(how))
+        self._ends.append(None)
+        try:
+            async with self._branches.turn():
+                self._check_wanted()
+                # This commit may cancel or replace the job.
+                self._permit = None
+                await self._run(own, own.end(how))
+        finally:
+            self._ends.pop()
 
     def encode(self, name: str, model: Any, result: object, *, has_version: bool = False) -> bytes:
         """A retry would only repeat the action, so a result that cannot be stored ends the job."""
@@ -223,11 +229,48 @@ class Attempt:
     async def _deliver(self, call: Operation, *, is_error: bool = False) -> None:
         """Returns when the job may get the outcome."""
         turn, call.turn = call.turn, None
-        if turn is not None and not self._order.take(turn):
+        if turn is not None and (self._is_using_entity() or not self._order.take(turn)):
             with self._branches.opened():
-                await self._order.wait(turn)
+                await self._order.wait(turn, self._flush)
         if is_error and turn is not None:
             self._forks.note_error(turn)
+
+    def _is_calling(self) -> bool:
+        """Beside running steps, waiting for calls would make those of all branches wait for each other."""
+        return bool(self._session.calls) and not self._session.tries
+
+    def _is_using_entity(self) -> bool:
+        """Whether the job's own code may be changing its entity."""
+        session = self._session
+        is_own = not (self.error or session.is_waiting or session.holds_changes or session.is_used_without_context)
+        return is_own and (session.is_in_transaction or self._is_calling())
+
+    def _is_changing(self) -> bool:
+        """Whether the job's own code is in the middle of a transaction, and not blocked by a step or a wait."""
+        return self._is_using_entity() and bool(self._session.is_busy or self._ends or self._is_calling())
+
+    @asynccontextmanager
+    async def _turn_at_rest(self) -> AsyncIterator[None]:
+        """Takes the turn once the job's own code is blocked. So its changes form the same transactions in each attempt (rule W33)."""
+        may_wait = not self._branches.has_turn
+        while True:
+            async with self._branches.turn():
+                if not (may_wait and self._is_changing()):
+                    yield
+                    return
+            await settle()
+
+    async def _flush(self) -> None:
+        """Commits what the job's own code has changed beside a pending step or wait."""
+        session = self._session
+        if not self._is_using_entity():
+            return
+        await settle()
+        async with self._turn_at_rest():
+            with self._or_abort():
+                has_changes = self._is_using_entity() and session.has_changes()
+            if has_changes:
+                await self._send(session, session.commit_with(operation("POST", "/flush")))
 
     async def _idle(self, name: str, is_due: Callable[[], bool] = bool, lost: Future[None] | None = None) -> None:
         """Returns when the pending step or wait should ask again. Ends the attempt if all are pending."""
@@ -293,7 +336,7 @@ class Attempt:
             outcome = None
             try:
                 while True:
-                    async with self._branches.turn() if is_update else self._queued(name, path) if options.limit else nullcontext():
+                    async with self._turn_at_rest() if is_update else self._queued(name, path) if options.limit else nullcontext():
                         outcome = await self._outcome(call, path, action, model, options, permit)
                     if outcome is not None:
                         break
@@ -375,7 +418,7 @@ class Attempt:
         """Tries the step until it has a result, or an error that the job gets. None means that it is early."""
         session, name = self._session, call.name
         begin = path + query({"errors": "true", "tries": "true", "race": call.race and call.race.name, "seen": call.seen}) + (options.limit._query() if options.limit else "")
-        async with self._branches.turn():
+        async with self._turn_at_rest():
             # Another branch may have had the turn when this step was called.
             if (data := self._take_replayed(call)) is not None:
                 return data
@@ -536,7 +579,8 @@ class Attempt:
             if session.current.has_callbacks:
                 await self._commit(call, "/commit")
             is_due = None
-            reply = await self._commit(call, path, body)
+            async with self._turn_at_rest():
+                reply = await self._commit(call, path, body)
             while reply["status"] in (PENDING, EARLY):
                 await (self._await_other_branches() if reply["status"] == EARLY else self._idle(WAIT, is_due := is_due or start()))
                 reply = await self._commit(call, path, body, is_repeated=True)

@@ -4,7 +4,7 @@ import asyncio
 import bisect
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 
 from ._branches import SETTLING_TIME, pass_loop_turns, pause
@@ -45,12 +45,14 @@ class Order:
                 self._receive(turn)
             return turn < self._next
 
-    async def wait(self, turn: int) -> None:
+    async def wait(self, turn: int, before: Callable[[], Awaitable[None]]) -> None:
+        """`before` runs once all earlier outcomes have been acted on."""
         with self._lock:
             bisect.insort(self._waiting, turn)
         try:
             await self._await_earlier(turn)
             await self._await_receiver()
+            await before()
             self._receive(turn)
         finally:
             with self._lock:

@@ -1,4 +1,4 @@
-//! [`Tracker`]: compares an attempt with the job's stored position (rules W23, W26, W31 and W32).
+//! [`Tracker`]: compares an attempt with the job's stored position (rules W23, W26 and W31 to W33).
 //!
 //! An attempt *replays* until it reaches that position. It gets the [`Reads`] of its predecessors, which have committed all that it does.
 
@@ -113,6 +113,8 @@ pub(crate) struct Tracker {
     counts: Counts,
     /// Whether another attempt of the same code may have other counts.
     is_irregular: bool,
+    /// Whether anything has run beside the last wait.
+    is_wait_shared: bool,
 }
 
 impl Tracker {
@@ -131,7 +133,8 @@ impl Tracker {
 
     /// Whether earlier attempts have come further.
     pub(crate) fn is_replaying(&self) -> bool {
-        self.is_behind || self.reads.is_replaying() || self.commits < self.position.commits
+        let has_commits_ahead = self.commits < self.position.commits || self.has_flush_ahead();
+        self.is_behind || self.reads.is_replaying() || has_commits_ahead
     }
 
     /// Whether the attempt has yet to reach a position that newer code has stored. The job has `begun` under this version.
@@ -222,6 +225,7 @@ impl Tracker {
     /// Decides about the changes that a step or a wait would commit.
     pub(crate) fn arrive(&mut self, arrival: &Arrival, effects: Effects) -> Result<Verdict, Halt> {
         self.is_irregular |= arrival.follows_error || arrival.is_parallel || !arrival.is_ordered;
+        self.is_wait_shared = arrival.is_parallel || (self.is_wait_shared && !arrival.is_wait);
         self.counts.writes = self.counts.writes.saturating_add(effects.writes);
         if self.has_new_version() {
             self.landmarks.abandon();
@@ -234,8 +238,11 @@ impl Tracker {
         self.landmarks.release(arrival.name);
         let (was_behind, expected) = (self.is_behind, self.stored_counts());
         let was_parallel = self.position.is_parallel && arrival.is_ordered;
+        if effects != Effects::NONE && self.has_flush_ahead() {
+            self.reads.pass_commit()?;
+        }
         let mut point = self.count(arrival);
-        let is_position = self.pass(&point, arrival.found)?;
+        let is_position = self.pass(&point, arrival.found, arrival.is_parallel)?;
         if is_position && let Some(expected) = expected {
             check_writes(arrival.name, expected.writes, self.counts.writes)?;
         }
@@ -279,7 +286,8 @@ impl Tracker {
         // Which of several parallel steps carries a change differs between attempts, and an earlier attempt may have held it back.
         let is_surplus = was_parallel && !self.is_behind && !self.has_changes_ahead();
         let is_repeat = match is_new {
-            true => (self.has_left || self.position.is_in_doubt) && self.has_ahead(effects),
+            true if self.has_left || self.position.is_in_doubt => self.has_ahead(effects),
+            true => self.was_flushed(effects)?,
             false => !is_surplus && !mutated(Mutant::ReplayedChangeRepeats),
         };
         self.carry(effects, is_repeat);
@@ -335,7 +343,7 @@ impl Tracker {
 
     /// A step inside a race or another step is called, or a result is read. That can end the replay, but is no new position.
     pub(crate) fn visit(&mut self, step: &str, errors: u32, found: Found) -> Result<(), Halt> {
-        self.pass(&self.step(step, errors), found).map(drop)
+        self.pass(&self.step(step, errors), found, false).map(drop)
     }
 
     /// A step has won a race, or has run with a permit. So the job has come that far without calling it here.
@@ -352,13 +360,63 @@ impl Tracker {
         if let Some(point) = self.waits.get(wait).filter(|_| !self.is_behind).cloned() {
             self.move_to(point);
             self.is_changed |= self.position.is_parallel || self.has_changes_ahead();
+            let is_landmark = self.position.branches.names.iter().any(|it| it == wait);
+            self.position.had_branches |= self.is_wait_shared || is_landmark;
             self.is_changed |= self.position.branches.forget_passed();
             self.position.is_parallel = false;
             // New code may have removed changes.
-            if !self.position.is_in_doubt {
+            if !self.position.is_in_doubt && !self.has_flush_ahead() {
                 self.position.carried = self.carried;
             }
         }
+    }
+
+    /// Rule W33: decides about changes that are committed beside a pending step or wait.
+    pub(crate) fn flush(&mut self, effects: Effects) -> Result<Verdict, Halt> {
+        if effects == Effects::NONE
+            || !(self.is_enabled && self.reports_version)
+            || mutated(Mutant::FlushedChangeRepeats)
+        {
+            return Ok(Verdict::Commit);
+        }
+        self.is_irregular = true;
+        if self.has_changes_ahead() {
+            let ahead = self.position.carried - self.carried;
+            if effects.changes > ahead {
+                return Err(MIXED_CHANGES.to_owned());
+            }
+            self.reads.pass_commit()?;
+            self.carry(effects, true);
+            return Ok(Verdict::Discard);
+        }
+        // An earlier attempt has committed these with the result of a step.
+        if self.must_arrive() {
+            return Ok(Verdict::Discard);
+        }
+        self.check_doubt(effects)?;
+        self.reads.end_segment(None);
+        self.reads.check_size()?;
+        self.carry(effects, false);
+        let position = &mut self.position;
+        (position.carried, position.flushed, position.counts) = (self.carried, self.carried, None);
+        Ok(Verdict::Commit)
+    }
+
+    fn has_flush_ahead(&self) -> bool {
+        self.carried < self.position.flushed
+    }
+
+    /// Whether an earlier attempt has flushed these changes, which now come with something new.
+    fn was_flushed(&self, effects: Effects) -> Result<bool, Halt> {
+        match effects != Effects::NONE && self.has_flush_ahead() {
+            true if !self.has_ahead(effects) => Err(MIXED_CHANGES.to_owned()),
+            is_ahead => Ok(is_ahead),
+        }
+    }
+
+    /// Whether the position is certain to follow, so that all changes until then are repeats.
+    fn must_arrive(&self) -> bool {
+        self.is_behind && !self.is_unordered() && !self.has_new_version()
     }
 
     /// Decides about an explicit commit. `is_parallel` says whether a step or a wait runs or is pending.
@@ -368,15 +426,21 @@ impl Tracker {
         }
         // Changes beside a pending wait are a branch. A replay makes them after it has passed that wait.
         self.is_irregular |= is_parallel;
+        self.is_wait_shared |= is_parallel;
         self.commits = self.commits.saturating_add(1);
         self.counts.writes = self.counts.writes.saturating_add(effects.writes);
         if self.position.point.is_none() {
             return Ok(self.commit_before_steps(effects.fingerprint));
         }
         self.reads.pass_commit()?;
-        let must_arrive = self.is_behind && !self.is_unordered() && !self.has_new_version();
-        let is_repeat = must_arrive || self.commits <= self.position.commits;
+        let is_repeat = self.must_arrive() || self.commits <= self.position.commits;
         if is_repeat && !mutated(Mutant::ReplayedCommitRepeats) {
+            return Ok(Verdict::Discard);
+        }
+        if self.was_flushed(effects)? {
+            // It has had no number in that attempt.
+            self.commits -= 1;
+            self.carry(effects, true);
             return Ok(Verdict::Discard);
         }
         self.reads.end_segment(None);
@@ -411,11 +475,12 @@ impl Tracker {
     }
 
     /// The job is about to end, with a transaction that has these effects.
-    pub(crate) fn end(&mut self, effects: Effects) -> Result<(), Halt> {
+    pub(crate) fn end(&mut self, effects: Effects) -> Result<Verdict, Halt> {
         if self.is_behind && !mutated(Mutant::EarlyEndUnnoticed) {
             self.leave_path(None)?;
         }
-        self.check_doubt(effects)
+        self.check_doubt(effects)?;
+        self.was_flushed(effects).map(verdict)
     }
 
     fn step(&self, name: &str, uses: u32) -> Point {
@@ -440,7 +505,7 @@ impl Tracker {
     }
 
     /// Compares a call with those of earlier attempts. Returns whether it is that of the position.
-    fn pass(&mut self, call: &Point, found: Found) -> Result<bool, Halt> {
+    fn pass(&mut self, call: &Point, found: Found, is_parallel: bool) -> Result<bool, Halt> {
         let is_same = |point: &Point| point.name == call.name && point.is_wait == call.is_wait;
         // The errors of a step that was repeated at once are not stored (rule W6).
         let is_last_use = !call.is_wait && found != Found::Error;
@@ -456,7 +521,8 @@ impl Tracker {
         self.has_passed_name |= point.is_some_and(is_same);
         let reached = point.filter(|point| is_reached(point));
         // New code may have added or removed a commit.
-        if let Some(point) = reached.filter(|_| !self.position.is_parallel) {
+        let has_branches = is_parallel || self.position.is_parallel || self.position.had_branches;
+        if let Some(point) = reached.filter(|_| !has_branches) {
             self.commits = point.commits;
         }
         self.is_behind &= reached.is_none() && found != Found::Begun;
@@ -537,6 +603,7 @@ impl Tracker {
             .as_ref()
             .is_none_or(|it| it.name != point.name)
         {
+            position.had_branches = false;
             position.branches.passed = position.branches.names.len();
             if !position.is_parallel {
                 position.branches = Branches::default();
@@ -602,6 +669,7 @@ const NEW_CALL: &str = "the job makes more calls outside steps than it has made 
 const KEEP_PATH: &str = "after a change of the code, restore it, or raise the job's version and keep the old path for jobs of the old version";
 const NO_CHANCE: &str = "if the job's path depends on the time, on chance or on anything outside its entity, get that in a step";
 const LOST_READS: &str = "comes before reads that the job has made under its old version, which would now get other values; use `job.version` to keep the old path for jobs of the old version";
+const MIXED_CHANGES: &str = "the job has made changes beside a pending step or wait, and now makes them together with others, so one could be lost or repeated; move what it awaits between them into a step, or after a change of the code, restore it";
 const DOUBTFUL_CHANGE: &str = "the job has left the path of its old version, so its change outside a step may have been made before; keep the old path for jobs of the old version";
 
 fn describe_miss(missed: &str, new: &Arrival) -> String {
@@ -616,14 +684,12 @@ fn harm(arrival: Option<&Arrival>) -> String {
         None => "its end could leave work undone".to_owned(),
     };
     let version = match arrival {
-        Some(new) if new.takes_events => {
+        // The higher version alone would let a renamed wait miss its signal, and a renamed step run again.
+        Some(new) if new.is_wait => {
             "raise the job's version and keep the old wait for jobs of the old version"
         }
-        // The higher version alone would let a renamed step run again.
-        Some(new) if !new.is_wait => {
-            "raise the job's version and keep the old steps for jobs of the old version"
-        }
-        _ => "raise the job's version",
+        Some(_) => "raise the job's version and keep the old steps for jobs of the old version",
+        None => "raise the job's version",
     };
     format!(
         "and {harm}; after a change of the code, restore the old names or {version}; {NO_CHANCE}"

@@ -121,6 +121,11 @@ impl Blob {
         self.steps().reach_commit(job, effects).await
     }
 
+    /// Decides about changes that are committed beside a pending step or wait.
+    pub async fn reach_flush(&mut self, job: &Attempt, effects: Effects) -> Result<Verdict, Error> {
+        self.steps().reach_flush(job, effects).await
+    }
+
     /// Begins a try of a step, unless it has an outcome or has to wait.
     pub async fn begin_step(
         &mut self,

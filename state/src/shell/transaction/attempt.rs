@@ -14,7 +14,7 @@ use super::stored::Stored;
 use crate::engine::jobs::attempt::AttemptState;
 #[cfg(feature = "http")]
 use crate::engine::jobs::attempt::Due;
-use crate::engine::jobs::position::{Effects, Found, Halt, Tracker};
+use crate::engine::jobs::position::{Effects, Found, Halt, Tracker, Verdict};
 use crate::engine::jobs::record::Failed;
 use crate::format::record::State;
 use crate::format::steps::{order_item, step_row};
@@ -251,7 +251,7 @@ impl Attempt {
     }
 
     /// Call it before the job ends, with the effects of its last transaction (rule W23).
-    pub fn reach_end(&self, effects: Effects) -> Result<(), Error> {
+    pub fn reach_end(&self, effects: Effects) -> Result<Verdict, Error> {
         self.track(|tracker| tracker.end(effects))
     }
 

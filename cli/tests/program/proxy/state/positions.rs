@@ -1,4 +1,4 @@
-//! What a job does outside its steps (rules W23, W25 and W26).
+//! What a job does outside its steps (rules W23, W25, W26 and W33).
 
 use super::collections::{change, request};
 use super::puppet::{Handler, Puppet, send_to};
@@ -115,5 +115,36 @@ fn w26_a_new_step_stops_only_a_program_that_would_report_a_higher_version() {
         let mut job = attempt(&proxy, "2", None);
         job.state("POST", &step("inserted")).is(status, "");
         job.respond(200, "");
+    }
+}
+
+#[test]
+fn w33_changes_beside_a_pending_wait_take_effect_once() {
+    const WAIT: &str = "/waits/go?poll=true&seen=0";
+    let scratch = Scratch::new("state-positions-flushes");
+    let (proxy, mut job) = running_job(&scratch);
+    job.state("POST", WAIT).is(205, "");
+    change(&job, &["POST /logs/l one"]);
+    job.state("POST", "/suspend").is(202, "");
+    job.respond(200, "");
+    request(&proxy, "k", &["PUT /jobs/a/signals/go 1"], 200);
+
+    let replay = || {
+        let job = attempt(&proxy, "1", None);
+        job.state("POST", WAIT).is(200, "1");
+        change(&job, &["POST /logs/l one"]);
+        job
+    };
+    for mixed in ["/flush", "/commit", "/steps/ship?errors=true&seen=0"] {
+        let mut job = replay();
+        change(&job, &["POST /logs/l two"]);
+        job.state("POST", mixed).is(409, "together with others");
+        job.respond(200, "");
+    }
+    let job = replay();
+    change(&job, &["POST /flush", "POST /logs/l two", "POST /commit"]);
+    let log = job.state("GET", "/logs/l").text();
+    for entry in ["one", "two"] {
+        assert_eq!(log.matches(&format!("\"{entry}\"")).count(), 1, "{log}");
     }
 }

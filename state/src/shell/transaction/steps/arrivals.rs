@@ -27,7 +27,7 @@ impl Steps<'_> {
         self.check_usable(attempt, name)?;
         let errors = attempt.read(|state| state.errors.count(name));
         if attempt.read(|state| state.tracker.is_retry(name, errors)) {
-            return Ok(Verdict::Commit);
+            return self.reach_flush(attempt, effects).await;
         }
         let is_replaying = attempt.read(|state| state.tracker.compares_calls());
         let found = match is_replaying || effects != Effects::NONE {
@@ -37,7 +37,7 @@ impl Steps<'_> {
         let found = self.unless_shared(attempt, name, found).await?;
         if is_nested || attempt.read(|state| state.is_raced(name)) {
             attempt.track(|tracker| tracker.visit(name, errors, found))?;
-            return Ok(Verdict::Commit);
+            return self.reach_flush(attempt, effects).await;
         }
         let arrival = Arrival {
             name,
@@ -66,7 +66,7 @@ impl Steps<'_> {
         let (job, wait) = (&attempt.name, pending_wait(attempt, name, awaited, 0)?);
         self.check_usable(attempt, &wait.name)?;
         if attempt.read(|state| state.wait().is_some()) {
-            return Ok(Verdict::Commit);
+            return self.reach_flush(attempt, effects).await;
         }
         let is_replaying =
             attempt.read(|state| state.tracker.compares_calls() || state.tracker.is_off_path());
@@ -103,10 +103,26 @@ impl Steps<'_> {
         let is_queued = self.writer.changes.ends_job(job);
         // No earlier attempt has committed the job's own end.
         if is_queued || self.id_of(job) != Some(attempt.id) {
-            return attempt.reach_end(effects).map(|()| Verdict::Commit);
+            return attempt.reach_end(effects);
         }
         let is_parallel = attempt.read(|state| state.is_busy());
         let verdict = attempt.track(|tracker| tracker.commit(effects, is_parallel))?;
+        if verdict == Verdict::Commit {
+            self.store_position(attempt).await?;
+        }
+        Ok(verdict)
+    }
+
+    /// Call it before a commit that begins no new step or wait, and that the job's own code has not asked for (rule W33).
+    pub(crate) async fn reach_flush(
+        &mut self,
+        attempt: &Attempt,
+        effects: Effects,
+    ) -> Result<Verdict, Error> {
+        if effects == Effects::NONE {
+            return Ok(Verdict::Commit);
+        }
+        let verdict = attempt.track(|tracker| tracker.flush(effects))?;
         if verdict == Verdict::Commit {
             self.store_position(attempt).await?;
         }
