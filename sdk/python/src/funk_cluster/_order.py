@@ -45,14 +45,15 @@ class Order:
                 self._receive(turn)
             return turn < self._next
 
-    async def wait(self, turn: int, before: Callable[[], Awaitable[None]]) -> None:
+    async def wait(self, turn: int, before: Callable[[], Awaitable[None]] | None = None) -> None:
         """`before` runs once all earlier outcomes have been acted on."""
         with self._lock:
             bisect.insort(self._waiting, turn)
         try:
             await self._await_earlier(turn)
             await self._await_receiver()
-            await before()
+            if before:
+                await before()
             self._receive(turn)
         finally:
             with self._lock:
