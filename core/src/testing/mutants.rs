@@ -136,6 +136,8 @@ declare_mutants! {
     LateReleaseIsExclusive = "late-release-is-exclusive",
     /// A voter with a slow disk keeps its vote while nothing is written (rule M26).
     IdleSlowDiskVotes = "idle-slow-disk-votes",
+    /// The disk of a node is judged only once it has owned shards (rule M26).
+    RestartHidesSlowDisk = "restart-hides-slow-disk",
     /// Tags are never pulled.
     TagPullOff = "tag-pull-off",
     /// A node that was declared dead does not renew its identity.

@@ -170,3 +170,9 @@ fn i20_a_link_that_works_in_one_direction_costs_no_more_than_a_dead_node() {
         assert!(!gives_up(without_entities(2, 5), sickness, who));
     }
 }
+
+#[test]
+fn m26_a_node_that_restarts_on_a_slow_disk_gets_no_shards() {
+    let restarted = without_entities(1, 3).restart_on_slow_disk(Duration::from_secs(60));
+    restarted.unwrap_or_else(|failure| panic!("{failure}"));
+}

@@ -144,7 +144,7 @@ impl<'a> Judge<'a> {
                 self.publish(cause);
             } else if let Some(cause) = stall.filter(|cause| self.may_give_up(*cause)) {
                 self.compare(cause, began, has_paused).await;
-            } else if self.may_give_up(Cause::Disk) && self.has_slow_idle_disk().await {
+            } else if self.is_enabled() && self.has_slow_idle_disk().await {
                 self.compare(Cause::Disk, began, false).await;
             } else if self.delays_all_commits() && self.may_give_up(Cause::Link) {
                 self.step_down(began).await;
@@ -163,7 +163,11 @@ impl<'a> Judge<'a> {
         (self.has_owned || status.role == Role::Leader)
             // An election holds up the log of every node.
             && (status.leader.is_some() || cause != Cause::Link)
-            && status.cluster_version >= since::RELEASE_0_2
+            && self.is_enabled()
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.node.status.load().cluster_version >= since::RELEASE_0_2
             && !mutated(Mutant::SlowNodeKeepsShards)
     }
 
@@ -209,11 +213,12 @@ impl<'a> Judge<'a> {
         (!leads && (is_stalled || has_fallen_behind)).then_some(Cause::Link)
     }
 
-    /// Whether this node follows, its last sync was slow, and another is too. Without writes, only the next election would show that.
+    /// Whether this node does not lead, its last sync was slow, and another is too. Without writes or shards, no work would show that.
     async fn has_slow_idle_disk(&self) -> bool {
         let node = self.node;
         let was_slow = |raft: &Arc<RaftHandle>| raft.last_sync_latency() >= STALL_TIMEOUT;
-        node.status.load().role == Role::Follower
+        matches!(node.status.load().role, Role::Follower | Role::NonVoter)
+            && (self.has_owned || !mutated(Mutant::RestartHidesSlowDisk))
             && node.raft.load().as_ref().is_some_and(was_slow)
             && !mutated(Mutant::IdleSlowDiskVotes)
             && !Probe::Local.passes(node, STALL_TIMEOUT).await

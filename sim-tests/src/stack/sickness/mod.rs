@@ -131,6 +131,24 @@ impl World {
         self.lose_healthy_node(&mut outbreak, caller)
     }
 
+    /// A voter restarts on a slow disk. It must name that cause, and get no shards (rule M26).
+    pub fn restart_on_slow_disk(&mut self, span: Duration) -> Result<(), Failure> {
+        self.await_settled(self.there()[0])?;
+        let at = self.stop_voter(Some(0))?;
+        let at = at.ok_or_else(|| self.not_staged("there are too few voters".to_owned()))?;
+        Outbreak::begin(self, Sickness::SlowDisk, vec![at]);
+        self.start_again(at);
+        let has_shards = self.run_until(span, |world| world.owns(at) > 0)?;
+        self.expect("M26", !has_shards, || {
+            "a restart has given a node with a slow disk its shards back".to_owned()
+        })?;
+        let status = self.status(at)?;
+        let found = slow_condition(&status).map(|(name, _)| name);
+        self.expect("M26", found == Some("slow-disk"), || {
+            format!("a node with a slow disk has the condition {found:?}")
+        })
+    }
+
     pub(super) fn has_entities_in_log(&self) -> bool {
         Sickness::ReadsHang.fits(&self.plan)
     }
