@@ -36,7 +36,8 @@ class Runner:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
         patience = options.patience or (SIMULATED_PATIENCE if options.language == "rust" else 2 * TIMEOUT)
-        self.rules = Rules(patience, Released(owner=bool(options.upgrade_from), sdk=bool(options.upgrade_from or options.released_sdk)))
+        repeats_calls = options.released_sdk and options.language == "python"
+        self.rules = Rules(patience, Released(bool(options.upgrade_from), bool(options.upgrade_from or options.released_sdk), repeats_calls))
         if options.language != "rust":
             self.second = software(options.program, options.language, LAST_RELEASE if options.released_sdk else None)
             self.first = software(options.upgrade_from, options.language, LAST_RELEASE) if options.upgrade_from else self.second

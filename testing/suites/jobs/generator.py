@@ -89,7 +89,7 @@ class Generator:
 
     def effect(self, may_read: bool) -> Block:
         # A call is refused if an edit has changed its place among the job's calls. Beside a running step it has no cause (W24).
-        may_call = not (self.may_edit or self.has_unawaited)
+        may_call = not (self.may_edit or self.has_unawaited or self.released.repeats_calls)
         how = self.pick({"write": 2, "send": 2, "call": 2 * may_call, "commit": 1, "add": 2 * (may_read and not self.has_unawaited)})
         effect = self.add(self.random.choice(COUNTERS)) if how == "add" else {"op": "effect", "name": self.name("e"), "how": how}
         # A call stores no read and no error (W24). Without a step before it, a crash could lead to another call in its place.

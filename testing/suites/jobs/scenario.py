@@ -101,6 +101,8 @@ class Released:
     owner: bool = False
     # The SDK, until the deployment or throughout.
     sdk: bool = False
+    # Whether the program stays on the released Python SDK, which gives a call outside a step a random key.
+    repeats_calls: bool = False
 
 
 def operations(block: Block) -> Iterator[Json]:
