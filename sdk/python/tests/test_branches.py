@@ -1,16 +1,19 @@
 """Jobs with many parallel steps. A scripted proxy lets these tests count work instead of measuring time."""
 
 import asyncio
+import contextvars
 from collections import Counter
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from funk_cluster import _attempt, _order, _wire
+from funk_cluster import Kind, _attempt, _order, _running, _wire
 from funk_cluster._attempt import NOT_STORED, PENDING, Attempt, Reply
 from funk_cluster._due import Due
 from funk_cluster._mutex import Mutex
 from funk_cluster._order import Order
 from funk_cluster._session import Session, Suspended
+from funk_cluster._tries import Try
 
 BRANCHES = 50
 ROUND_TRIP = 0.001
@@ -101,3 +104,29 @@ def test_a_waiter_that_is_cancelled_after_its_wake_up_wakes_the_next() -> None:
     assert not last.until.done()
     mutex.release(1)
     assert last.until.done()
+
+
+@dataclass
+class Ping:
+    pass
+
+
+@pytest.mark.parametrize("names_caller", [True, False])
+@pytest.mark.parametrize("is_in_abandoned_try", [True, False])
+def test_outcomes_wait_only_for_the_calls_of_the_jobs_own_code(names_caller: bool, is_in_abandoned_try: bool) -> None:
+    kind, session = Kind("pinged", int), Session("key", 1, "http://127.0.0.1:1/state")
+    kind.on(Ping)(lambda entity, ping: None)
+    session.caller, session.has_cause = "job", True
+    attempt = Attempt(session)
+
+    def check() -> None:
+        _running.begin_request(session, lambda _: "")
+        if is_in_abandoned_try:
+            _running.step_try.set(Try(session, "step", b"id 1"))
+        call = kind._call(session if names_caller else None, "other", Ping(), None, None)
+        next(call)
+        assert attempt._is_calling() is not is_in_abandoned_try
+        call.close()
+        assert not attempt._is_calling()
+
+    contextvars.copy_context().run(check)

@@ -35,6 +35,14 @@ class OutgoingCall:
     def send(self, caller: "Session | None") -> Steps[bytes]:
         """Without a `caller` the call is that of the running handler or transaction, so that the proxy can find a cycle."""
         session = caller or _running.origin().session
+        calls = (_running.origin().step or session.current).calls if session else []
+        calls.append(None)
+        try:
+            return (yield from self._send(caller, session))
+        finally:
+            calls.pop()
+
+    def _send(self, caller: "Session | None", session: "Session | None") -> Steps[bytes]:
         if session and not self._has_own_key and (cause := _cause(session)):
             # Only the handler's own URL derives the key. Through another, the call would take effect again when the handler runs again.
             try:

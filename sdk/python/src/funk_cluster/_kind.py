@@ -296,12 +296,7 @@ class Kind(Generic[V_co]):
     def _call(self, caller: "Session | None", key: Key, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
         body = self._pack(message)
         read = _messages.reply_reader(type(message), reply, self._handler("message", _messages.schema_of(type(message)).name))
-        calls = caller.calls if caller else []
-        calls.append(None)
-        try:
-            return read((yield from OutgoingCall(self.name, self._key(key), body, idempotency_key).send(caller)))
-        finally:
-            calls.pop()
+        return read((yield from OutgoingCall(self.name, self._key(key), body, idempotency_key).send(caller)))
 
     def _key(self, key: Key) -> str:
         return key_text(key, self._convert_key)

@@ -109,8 +109,6 @@ class Session:
         self.tries: set[Try] = set()
         # Only in a job. Its branches share this URL, so one that is cancelled must not fail the others.
         self.forks: Forks | None = None
-        # One item for each call of another entity that is in flight.
-        self.calls: list[None] = []
         # Only in a job: ends the attempt once the proxy has, so that the job cannot catch that.
         self.on_conflict: Callable[[FunkError], None] | None = None
         # Only in a job whose own code has read the value: what the attempt has last found stored.
@@ -143,6 +141,8 @@ class Session:
     def _init_transaction(self) -> None:
         """Sets the fields that the tries of a job do not share."""
         self.codec, self.rows = Codec(), Rows()
+        # One item for each call of another entity that is in flight.
+        self.calls: list[None] = []
         # Fails all uses until a rollback, so that a program that ignores it cannot commit half of its changes.
         self.failure: FunkError | None = None
         # Replaced whenever what was read may be outdated.
