@@ -54,6 +54,10 @@ impl Pauses {
             .take_if(|pause| scale > TimeoutScale::GIVEN && pause.scale <= scale);
     }
 
+    pub(super) fn forget_of(&mut self, is_excused: impl Fn(&NodeId) -> bool) {
+        self.longest.take_if(|pause| is_excused(&pause.node));
+    }
+
     /// Returns whether the pause raises the scale.
     fn record(&mut self, now: Time, node: &NodeId, length: Duration, configured: &Timing) -> bool {
         // No scale that pauses can cause would have kept the node's shards. That is an outage.
@@ -112,6 +116,9 @@ impl Engine {
         let Some(leader) = &self.leader_state else {
             return;
         };
+        if self.membership.is_starved(&from.node) {
+            return;
+        }
         let as_leader = self.pauses.last_ping.take_if(|(leader, _)| leader == from);
         let heard = leader.heard(from).or(as_leader.map(|(_, at)| at));
         // After this node's own pause, all others seem to have been silent.

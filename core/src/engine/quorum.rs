@@ -53,7 +53,11 @@ impl Engine {
             return None;
         }
         let missing = voters.iter().filter(|id| !self.is_live(id));
-        let missing: Vec<&NodeId> = missing.map(|id| &id.node).collect();
+        let is_slow = |node: &&NodeId| {
+            let member = self.membership.members().get(*node);
+            member.is_some_and(|member| member.is_present() && member.is_slow())
+        };
+        let (slow, missing): (Vec<_>, Vec<_>) = missing.map(|id| &id.node).partition(is_slow);
         let lagging = voters.iter().filter(|id| self.is_live(id) && self.lags(id));
         let lagging: Vec<&NodeId> = lagging.map(|id| &id.node).collect();
         let mut causes = Vec::new();
@@ -63,6 +67,14 @@ impl Engine {
                 missing.len(),
                 voters.len(),
                 list(&missing)
+            ));
+        }
+        if !slow.is_empty() {
+            causes.push(format!(
+                "{} of {} are slow: {}; their conditions name the cause, so repair that or add a node",
+                slow.len(),
+                voters.len(),
+                list(&slow)
             ));
         }
         if !lagging.is_empty() {
@@ -75,7 +87,7 @@ impl Engine {
         }
         if !causes.is_empty() {
             let causes = causes.join(". Also, ");
-            let working = voters.len() - missing.len() - lagging.len();
+            let working = voters.len() - missing.len() - slow.len() - lagging.len();
             let effect = match !lagging.is_empty() && working <= voters.len() / 2 {
                 true => "writes are delayed",
                 false => "the cluster stops if another voter fails",

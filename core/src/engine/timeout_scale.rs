@@ -234,6 +234,8 @@ impl Engine {
         let own = TimeoutScale::holding(slowness, heartbeat);
         let of_network = TimeoutScale::holding(self.scaler.round_trip, heartbeat);
         self.pauses.forget_up_to(of_network);
+        self.pauses
+            .forget_of(|node| self.membership.is_starved(node));
         let followers = self.measure_followers();
         self.scaler.slowest_follower = followers.highest;
         let (others, mut cause) = match &self.leader_state {

@@ -138,6 +138,8 @@ declare_mutants! {
     IdleSlowDiskVotes = "idle-slow-disk-votes",
     /// The disk of a node is judged only once it has owned shards (rule M26).
     RestartHidesSlowDisk = "restart-hides-slow-disk",
+    /// A node that has given up its shards for its pauses still lengthens all leases (rule L7a).
+    StarvedNodeLengthensLeases = "starved-node-lengthens-leases",
     /// Tags are never pulled.
     TagPullOff = "tag-pull-off",
     /// A node that was declared dead does not renew its identity.

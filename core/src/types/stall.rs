@@ -141,8 +141,8 @@ impl fmt::Display for Standstill {
             ),
             Self::NoLeader { voters } => write!(
                 f,
-                "no leader stays elected, though most of the {voters} voters answer: the network or the disks may be too \
-                 slow for this timing; try a slower `Timing` on all nodes"
+                "no leader stays elected, though most of the {voters} voters answer; if another node knows a leader, check \
+                 that this one receives UDP packets, and otherwise try a slower `Timing` on all nodes"
             ),
         }
     }

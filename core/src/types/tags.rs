@@ -24,6 +24,8 @@ pub(crate) const PREPARES_TAG: &str = "funk.prepares";
 pub(crate) const CONDITION_TAG: &str = "funk.condition";
 /// Name of the tag of a node that has given up its shards because it is slow (rule M26).
 pub(crate) const SLOW_TAG: &str = "funk.slow";
+/// Its value if the process is paused or starved.
+pub(crate) const SLOW_PROCESSOR: &str = "slow-processor";
 /// Name of the tag of a node whose hooks stall a rollout (rule M22).
 pub(crate) const HOOKS_TAG: &str = "funk.hooks";
 /// Name of the tag in which a leader names the members that lag (rule M24).

@@ -103,7 +103,7 @@ fn m27_a_leader_that_cannot_reach_the_store_steps_down() {
 
 #[test]
 #[ignore = "a long simulation: .ci/run simulations"]
-fn m26_a_voter_with_a_slow_disk_is_replaced_although_nothing_is_written() {
+fn m26_a_voter_with_a_slow_disk_is_replaced_beside_an_external_store() {
     let world = world(2, 4, Some(EXTERNAL), Transport::Tcp);
     assert!(gives_up(world, Sickness::SlowDisk, Sick::Follower));
 }
@@ -175,4 +175,12 @@ fn i20_a_link_that_works_in_one_direction_costs_no_more_than_a_dead_node() {
 fn m26_a_node_that_restarts_on_a_slow_disk_gets_no_shards() {
     let restarted = without_entities(1, 3).restart_on_slow_disk(Duration::from_secs(60));
     restarted.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+#[ignore = "a long simulation: .ci/run simulations"]
+fn l7a_a_starved_node_without_shards_lengthens_no_lease() {
+    let lease = without_entities(1, 3).lease_beside_starved_node(Duration::from_secs(60));
+    let lease = lease.unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(lease <= Timing::auto().lease, "{lease:?}");
 }

@@ -39,7 +39,11 @@ impl LeaderState {
             } else {
                 "leaves"
             };
-            format!("{node} {why}")
+            let member = cx.members.get(node).filter(|member| is_unready(member));
+            match member.and_then(Member::slow_cause) {
+                Some(cause) => format!("{node} {why} ({cause})"),
+                None => format!("{node} {why}"),
+            }
         });
         let new = next
             .difference(held)

@@ -7,7 +7,7 @@ use super::identity::Identity;
 use crate::types::conditions::Effect;
 use crate::types::events::MemberState;
 use crate::types::ids::{Instance, MemberKind, StoreId};
-use crate::types::tags::{CONDITION_TAG, SLOW_TAG, Tags};
+use crate::types::tags::{CONDITION_TAG, SLOW_PROCESSOR, SLOW_TAG, Tags};
 use crate::types::time::Time;
 use crate::types::versions::VersionRange;
 
@@ -85,7 +85,17 @@ impl Member {
 
     /// Whether it has given up its shards because it is slow (rule M26).
     pub(crate) fn is_slow(&self) -> bool {
-        !self.ready && self.tags.get(SLOW_TAG).is_some()
+        self.slow_cause().is_some()
+    }
+
+    /// The name of its condition, if it is slow.
+    pub(crate) fn slow_cause(&self) -> Option<&str> {
+        self.tags.get(SLOW_TAG).filter(|_| !self.ready)
+    }
+
+    /// Whether it is slow because its process is paused again and again (rule L7a).
+    pub(crate) fn is_starved(&self) -> bool {
+        self.slow_cause() == Some(SLOW_PROCESSOR)
     }
 
     /// Whether it has announced that it is leaving. It may be gone by now.

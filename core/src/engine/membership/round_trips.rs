@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::Membership;
+use super::{Member, Membership};
 use crate::testing::mutants::{Mutant, mutated};
 use crate::types::ids::{MemberKind, NodeId};
 use crate::types::time::Time;
@@ -63,13 +63,20 @@ impl Membership {
         self.round_trips.0.iter().filter_map(|(node, samples)| {
             let (took, known) = (samples.minimum()?, self.known.get(node)?);
             let counts = known.state.is_there() && known.identity.profile.kind == MemberKind::Voter;
-            counts.then_some((took, node, samples))
+            (counts && !self.is_starved(node)).then_some((took, node, samples))
         })
     }
 
     /// The round-trip time of a member, if it is known.
     pub(in crate::engine) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
-        self.round_trips.0.get(node)?.minimum()
+        let minimum = self.round_trips.0.get(node)?.minimum();
+        minimum.filter(|_| !self.is_starved(node))
+    }
+
+    /// Whether the delays of this member are its own pauses, which the timeouts need not allow for (rule L7a).
+    pub(in crate::engine) fn is_starved(&self, node: &NodeId) -> bool {
+        self.members.get(node).is_some_and(Member::is_starved)
+            && !mutated(Mutant::StarvedNodeLengthensLeases)
     }
 
     /// The round-trip time of the slowest live voter.

@@ -35,7 +35,7 @@ impl Cause {
             Self::Disk => "slow-disk",
             Self::Link => "slow-link",
             Self::Store => "slow-store",
-            Self::Processor => "slow-processor",
+            Self::Processor => crate::types::tags::SLOW_PROCESSOR,
         }
     }
 

@@ -160,7 +160,9 @@ fn conditions(node: &Node, status: &Status, map: &ShardMap) -> Vec<Condition> {
         .values()
         .filter(|member| member.is_present() && member.instance != node.instance);
     if let Some(member) = others.find(|member| !member.works()) {
-        let reason = format!("{} is not ready", member.instance.node);
+        let cause = member.slow_cause().map(|cause| format!(" ({cause})"));
+        let (node, cause) = (&member.instance.node, cause.unwrap_or_default());
+        let reason = format!("{node} is not ready{cause}");
         all.push(Condition::new("peers", Effect::Unsettled, reason));
     }
     if let Some(reason) = lags(status) {

@@ -149,6 +149,24 @@ impl World {
         })
     }
 
+    /// A follower is starved for this long, under load. Returns the longest lease of the others in the second half of that time (rule L7a).
+    pub fn lease_beside_starved_node(&mut self, span: Duration) -> Result<Duration, Failure> {
+        self.await_settled(self.there()[0])?;
+        let [_, sick, caller, ..] = self.voting()[..] else {
+            return Err(self.not_staged("there are too few voters".to_owned()));
+        };
+        let load = Load::start(self, caller, "starved");
+        let mut outbreak = Outbreak::begin(self, Sickness::Starved, vec![sick]);
+        outbreak.run_for(self, span / 2)?;
+        let (end, mut longest) = (self.sim.elapsed() + span / 2, Duration::ZERO);
+        while self.sim.elapsed() < end {
+            outbreak.run_for(self, CHECK_INTERVAL)?;
+            longest = longest.max(self.lease(&outbreak));
+        }
+        load.end();
+        Ok(longest)
+    }
+
     pub(super) fn has_entities_in_log(&self) -> bool {
         Sickness::ReadsHang.fits(&self.plan)
     }
