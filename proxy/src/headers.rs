@@ -56,6 +56,7 @@ const RESERVED: &[&str] = &[
     "rejected",
     "repeated",
     "replay",
+    "run",
     "shard",
     "state",
     "step",

@@ -52,6 +52,7 @@
 //! | read without waiting for the lock | [`Snapshot`] |
 //! | follow a log | [`EntityClient::subscribe`], `Log::follow` |
 //! | work for minutes or hours | [`Entity::start_job`], [`Job`] |
+//! | call a durable function, and await its result | [`JobFunction`], [`EntityClient::run`], [`Job::run`] |
 //! | write a long process as plain code | [`Job::step`], [`Job::wait_for`], [`Entity::signal_job`] |
 //! | bound the calls to a provider, in the whole cluster | [`Limit`] |
 //! | copy all changes to another system | [`feed`] |
@@ -86,6 +87,7 @@ pub use api::entities::{Entities, EntitiesBuilder};
 pub use api::entity::Entity;
 pub use api::feed;
 pub use api::index::Index;
+pub use api::job::children::ChildRun;
 pub use api::job::errors::{StepError, StepTimeout};
 pub use api::job::options::{StepOptions, StepTry};
 pub use api::job::unread::UnreadSignal;
@@ -94,13 +96,14 @@ pub use api::job::{Job, cloned};
 pub use api::kind::{BoxError, EntityState, Kind, Rejected};
 pub use api::query::{Found, Page, Query};
 pub use api::repeat::Repeat;
+pub use api::runs::{JobFunction, RunCall, RunError};
 pub use api::snapshot::Snapshot;
 pub use api::subscription::Subscription;
 #[cfg(feature = "http")]
 pub use api::subscription::events::Follow;
 pub use operator::backup;
 pub use operator::export::{Exported, ExportedTerm};
-pub use operator::jobs::JobStatus;
+pub use operator::jobs::{JobStatus, RelatedJob};
 pub use operator::limits::{LimitStatus, LimitedStep};
 pub use operator::parts::{ExportedPart, ExportedRow};
 pub use operator::repeats::ExportedRepeat;

@@ -527,4 +527,18 @@ funk::declare_mutants! {
     NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
+    /// The repeat of a request starts its run again (rule W34).
+    RetriedRunStartsAgain = "retried-run-starts-again",
+    /// A run that is cancelled has an empty result (rule W34).
+    CancelledRunSucceeds = "cancelled-run-succeeds",
+    /// Children get no more places of an entity than their parents (rule W34).
+    ParentsTakeAllPlaces = "parents-take-all-places",
+    /// Each attempt starts the children again that it finds open (rule W35).
+    ChildStartsAgain = "child-starts-again",
+    /// A job is suspended for a child that has just ended (rule W35).
+    SuspensionMissesChild = "suspension-misses-child",
+    /// The children of a job that has ended or failed go on (rule W35).
+    ChildOutlivesParent = "child-outlives-parent",
+    /// The deletion of an entity tells neither the parents nor the children of its jobs (rule W35).
+    DeletionLeavesFamily = "deletion-leaves-family",
 }

@@ -37,6 +37,7 @@ impl From<Details> for Job {
             Details::Present(job) if job.failures > 0 => State::Failing,
             Details::Present(job) if job.signal.is_some() || job.sleep.is_some() => State::Waiting,
             Details::Present(job) if !job.running && queued_step(job).is_some() => State::Waiting,
+            Details::Present(job) if !job.running && job.open_children > 0 => State::Waiting,
             Details::Present(_) => State::Running,
         };
         Self { details, state }
@@ -74,25 +75,42 @@ fn describe_queued(queued: &LimitedStep) -> String {
     format!("waits for the limit {limit:?}{key} in the step {step:?} (for {seconds} s)")
 }
 
+fn describe_related(related: &funk_state::RelatedJob) -> String {
+    format!("{} {:?}", kind_and_key(&related.entity), related.job)
+}
+
+fn describe_children(job: &JobStatus) -> Option<String> {
+    let first = describe_related(job.children.first()?);
+    Some(match job.open_children {
+        1 => format!("waits for its child {first}"),
+        count => format!("waits for {count} children, such as {first}"),
+    })
+}
+
 fn describe(job: &JobStatus) -> String {
     let mut text = String::new();
     if let Some(reason) = &job.failure {
         text += &format!("has failed for good with {reason:?}, and its handler ");
     }
     let mut queued = queued_step(job).map(describe_queued);
+    let mut children = describe_children(job);
     text += &match (&job.signal, &job.sleep, &job.step) {
         (Some(signal), ..) => format!("waits for the signal {signal:?}"),
         (_, Some(sleep), _) => format!("sleeps in {sleep:?}"),
         (.., Some(step)) if job.running => format!("runs the step {step:?}"),
         (.., Some(step)) => format!("waits to retry the step {step:?}"),
         _ if job.running => "runs".to_owned(),
-        _ => queued.take().unwrap_or_else(|| "waits".to_owned()),
+        _ => (queued.take().or_else(|| children.take())).unwrap_or_else(|| "waits".to_owned()),
     };
     let now_ms = now_ms();
     if (now_ms + 1_000..NEVER_MS).contains(&job.due_ms) && !job.running {
         text += &format!(" ({} s left)", (job.due_ms - now_ms) / 1_000);
     }
-    text.extend(queued.map(|queued| format!(", and {queued}")));
+    let parent = job.parent.as_ref();
+    let parent = parent.map(|parent| format!("is a child of {}", describe_related(parent)));
+    for further in [queued, children, parent].into_iter().flatten() {
+        text += &format!(", and {further}");
+    }
     if job.failures == 0 && job.last_error.is_none() {
         return text;
     }

@@ -376,19 +376,47 @@ mod steps {
         Ok(())
     }
 
-    #[derive(Serialize, Deserialize)]
-    struct Ask;
-
-    impl Message for Ask {
-        type Reply = ();
+    fn patterns() {
+        let sales = Kind::<Sale>::new("sale").on(paid).on_unread(unread);
     }
 
-    async fn patterns(client: EntityClient, key: String) -> Outcome {
-        let sales = Kind::<Sale>::new("sale").on(paid).on_unread(unread);
-        client.ask(key.clone(), Ask).await?;
-        let outcome = client
-            .job_outcome::<String>("chat", key, "answer", MINUTE)
-            .await?;
+    #[derive(Serialize, Deserialize)]
+    struct Page {
+        id: String,
+    }
+
+    type Image = String;
+
+    mod printer {
+        pub(super) async fn draw(id: String, page: &super::Page) -> super::Outcome<super::Image> {
+            Ok(id)
+        }
+    }
+
+    async fn functions(
+        client: EntityClient,
+        job: Job<()>,
+        page: Page,
+        pages: Vec<Page>,
+    ) -> Outcome {
+        use funk_state::JobFunction;
+        use futures_util::future::try_join_all;
+
+        const RENDER: JobFunction<Page, Image> = JobFunction::new("page", "render");
+
+        async fn render(job: Job<()>, page: Page) -> Result<Image, BoxError> {
+            job.step("draw", |id| printer::draw(id, &page)).await
+        }
+
+        let children = pages.iter().map(|page| {
+            job.run(&page.id, RENDER, page.id.clone(), page)
+                .into_future()
+        });
+        let images = try_join_all(children).await?;
+
+        let pages = Kind::new("page").function(RENDER, render);
+
+        let image = client.run(RENDER, page.id.clone(), &page).await?;
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use super::rejections::{is_rejection, notice};
 use super::request::Program;
 use super::session::Phase;
 use super::trace::{self, Trace};
-use super::{ATTEMPT, FAILURE, JOB, JOB_VERSION, PLANNED, REPLAY, STEPS, TIMER, TRIES};
+use super::{ATTEMPT, FAILURE, JOB, JOB_VERSION, PLANNED, REPLAY, RUN, STEPS, TIMER, TRIES};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::routing::Delivery;
@@ -105,7 +105,7 @@ impl Program {
                 "--job",
                 &self.job_path,
                 (JOB, job.name.as_str()),
-                Bytes::new(),
+                job.argument().unwrap_or_default(),
             ),
         };
         let entity = &admission.entity;
@@ -152,6 +152,10 @@ impl Program {
             let headers = request.headers_mut();
             headers.insert(STEPS, 2.into());
             headers.insert(TRIES, HeaderValue::from_static("true"));
+        }
+        if job.as_ref().is_some_and(|job| job.argument().is_some()) {
+            let headers = request.headers_mut();
+            headers.insert(RUN, HeaderValue::from_static("true"));
         }
         if let Some(version) = job.as_ref().and_then(|job| job.version) {
             request.headers_mut().insert(JOB_VERSION, version.into());
@@ -246,6 +250,9 @@ impl Program {
                 return Err(LOST_WAIT.to_owned());
             }
             let ended = blob.finish_job(job).await;
+            ended.map_err(|error| job.excuse(error).to_string())?;
+        } else if let Some(job) = &job {
+            let ended = blob.finish_ended_job(job).await;
             ended.map_err(|error| job.excuse(error).to_string())?;
         }
         // Unless the handler has set it again.

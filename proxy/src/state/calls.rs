@@ -6,13 +6,15 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use axum::response::Response as AxumResponse;
+use axum::response::{IntoResponse, Response as AxumResponse};
 use bytes::Bytes;
 use funk_http::internal::identity::boxed;
 use funk_http::internal::proxy::{HasKind, error_response};
 use funk_http::{Body, EXECUTED, Shard};
-use funk_state::Entities;
-use funk_state::internal::blob::{BlobRef, DerivedCall, KindName, Provenance};
+use funk_state::internal::blob::{
+    self, BlobRef, Calling, Cause, DerivedCall, KindName, Provenance, RunRequest, held_by_caller,
+};
+use funk_state::{Entities, EntityClient};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -25,6 +27,7 @@ use super::operation::Operation;
 use super::query::Query;
 use super::reply::Reply;
 use super::request::{Locking, Program};
+use super::runs::{invocation, outcome_json};
 use super::trace::Trace;
 use super::urls::{self, Call};
 use crate::headers::{CAUSE, KIND};
@@ -48,7 +51,91 @@ pub(super) fn is_call(head: &Parts) -> bool {
     head.extensions.get::<HasKind>().is_some() && head.uri.path() == HANDLERS
 }
 
+/// The request's own idempotency key, and whether a derived one is to replace it.
+fn identity(headers: &HeaderMap) -> (Option<&HeaderValue>, bool) {
+    let key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty());
+    let derives = key.is_none() || headers.get(DERIVE).is_some_and(|value| value == "true");
+    (key, derives)
+}
+
+/// Who makes a call or starts a run.
+struct Caller {
+    /// The entity that it has locked, with the mark that it waits.
+    held: Option<(BlobRef, Calling)>,
+    trace: Trace,
+    cause: Option<Arc<Cause>>,
+}
+
 impl Program {
+    async fn caller(
+        &self,
+        session: Option<mpsc::Sender<Call>>,
+        headers: &HeaderMap,
+        kind: &KindName,
+        key: &Bytes,
+    ) -> Result<Caller, Fault> {
+        let mut caller = Caller {
+            held: None,
+            trace: Trace::of(headers),
+            cause: None,
+        };
+        if let Some(session) = session {
+            let step = headers
+                .get(STEP)
+                .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+            let calling = Operation::Calling(kind.clone(), key.clone(), step);
+            let reply = urls::call(&session, calling).await;
+            if let Reply::Calling(entity, trace, waits, cause) = reply.ok_or_else(Fault::gone)?? {
+                let held = waits.map(|waits| (entity, waits));
+                caller = Caller { held, trace, cause };
+            }
+        }
+        if let Some(name) = headers.get(CAUSE).filter(|_| caller.cause.is_none()) {
+            caller.cause = self.route_causes.find(name)?;
+        }
+        Ok(caller)
+    }
+
+    /// `POST URL/run`: starts a run unless it exists, and waits for its end (rule W34).
+    pub(super) async fn run(
+        &self,
+        client: &EntityClient,
+        session: Option<mpsc::Sender<Call>>,
+        query: &str,
+        headers: &HeaderMap,
+        body: Vec<u8>,
+    ) -> Result<AxumResponse, Fault> {
+        let mut query = Query::new(query)?;
+        let invocation = invocation(query.raw("job").unwrap_or_default(), &mut query, body)?;
+        let waits = query.parse("wait")? != Some(false);
+        let timeout = Some(super::waits::timeout(&mut query)?).filter(|_| waits);
+        query.end()?;
+        let kind = invocation.kind.parse().expect("the query has checked it");
+        let caller = self
+            .caller(session, headers, &kind, &invocation.key)
+            .await?;
+        let is_target = |held: &BlobRef| *held.kind() == kind && *held.key() == invocation.key;
+        if caller
+            .held
+            .as_ref()
+            .is_some_and(|(held, _)| is_target(held))
+        {
+            return Err(held_by_caller().into());
+        }
+        let (idempotency_key, derives) = identity(headers);
+        let request = RunRequest {
+            invocation,
+            idempotency_key: idempotency_key.map(|key| Bytes::copy_from_slice(key.as_bytes())),
+            cause: caller.cause,
+            derives,
+            timeout,
+        };
+        let (job, outcome) = blob::run(client, request).await?;
+        let mut outcome = outcome_json(outcome);
+        outcome["id"] = job.into();
+        Ok(Reply::Json(outcome.to_string()).into_response())
+    }
+
     /// On the caller's node. `session` is that of the URL, unless it is the secret one.
     pub(super) async fn call(
         &self,
@@ -60,9 +147,7 @@ impl Program {
         let mut query = Query::new(query)?;
         let (kind, key) = (query.kind()?, Bytes::from(query.key()?));
         query.end()?;
-        let idempotency_key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty());
-        let derives =
-            idempotency_key.is_none() || headers.get(DERIVE).is_some_and(|value| value == "true");
+        let (idempotency_key, derives) = identity(headers);
         // With one, the layer repeats the call on the next owner.
         let idempotency_key = idempotency_key.cloned().unwrap_or_else(|| {
             let random = format!("{:032x}", urls::new_token());
@@ -72,25 +157,10 @@ impl Program {
         carried.insert(IDEMPOTENCY_KEY, idempotency_key);
         carried.insert(CONTENT_LENGTH, body.len().into());
         kinds::add_header(&mut carried, &kind);
-        let (mut _waits, mut cause) = (None, None);
-        if let Some(session) = session {
-            let step = headers
-                .get(STEP)
-                .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
-            let calling = Operation::Calling(kind.clone(), key.clone(), step);
-            let reply = urls::call(&session, calling).await;
-            if let Reply::Calling(caller, trace, waits, own) = reply.ok_or_else(Fault::gone)?? {
-                let held = waits.is_some().then(|| held(&caller));
-                carried.extend(held.map(|held| (HELD, held)));
-                trace.add_to(&mut carried);
-                (_waits, cause) = (waits, own);
-            }
-        } else {
-            Trace::of(headers).add_to(&mut carried);
-        }
-        if let Some(name) = headers.get(CAUSE).filter(|_| cause.is_none()) {
-            cause = self.route_causes.find(name)?;
-        }
+        let caller = self.caller(session, headers, &kind, &key).await?;
+        carried.extend(caller.held.as_ref().map(|(entity, _)| (HELD, held(entity))));
+        caller.trace.add_to(&mut carried);
+        let cause = caller.cause;
         let body = Bytes::from(body);
         let mut derived = cause
             .clone()

@@ -91,15 +91,28 @@ pub(super) fn step(
         ("POST", ["suspend"]) => Step::Suspend,
         ("GET", ["steps", step]) => Step::Get(name(step)?),
         ("GET", ["steps", step, "id"]) => Step::GetId(name(step)?),
-        ("POST", ["steps", step]) if body.is_empty() => {
+        ("POST", ["steps", step]) => {
             let reports_errors = query.parse("errors")? == Some(true);
+            let has_tries = query.parse("tries")? == Some(true);
+            let child = match query.raw("run") {
+                None if body.is_empty() => None,
+                None => return Err(Fault::invalid(STEP_USAGE)),
+                Some(_) if !(reports_errors && has_tries) => {
+                    return Err(Fault::invalid("`run` needs `errors=true&tries=true`"));
+                }
+                Some(function) => Some(Box::new(super::runs::child(function, &mut query, body)?)),
+            };
             Step::Begin {
                 name: name(step)?,
                 reports_errors,
-                has_tries: query.parse("tries")? == Some(true),
+                has_tries,
                 race: query.raw("race").map(name).transpose()?.map(Into::into),
                 seen: query.parse("seen")?,
-                limit: limit(&mut query, reports_errors)?.map(Box::new),
+                limit: match child {
+                    Some(_) => None,
+                    None => limit(&mut query, reports_errors)?.map(Box::new),
+                },
+                child,
             }
         }
         ("PUT", ["steps", step]) => Step::Finish {

@@ -95,7 +95,7 @@ async fn respond(
     match (parts.method.as_str(), path, token) {
         ("GET", "/outcome" | "/wait" | "/find" | "/end" | "/result" | "/due", _)
         | (_, "/schedule", _)
-        | ("POST", "/call", _)
+        | ("POST", "/call" | "/run", _)
             if is_over_limit =>
         {
             return failure(Fault::no_files());
@@ -130,6 +130,17 @@ async fn respond(
             ))
             .await;
             return set.map_or_else(failure, Reply::into_response);
+        }
+        ("POST", "/run", _) => {
+            let session = session.map(|(session, _)| session);
+            let started = async {
+                let body = read(body, MAX_STATE_BYTES).await?;
+                let (program, client) = (&outside.program, &outside.client);
+                program
+                    .run(client, session, query, &parts.headers, body)
+                    .await
+            };
+            return Box::pin(started).await.unwrap_or_else(failure);
         }
         ("POST", "/call", _) => {
             let session = session.map(|(session, _)| session);

@@ -48,6 +48,7 @@ mod query;
 mod rejections;
 mod reply;
 mod request;
+mod runs;
 mod schedules;
 mod serial;
 mod session;
@@ -115,6 +116,8 @@ const REPLAY: HeaderName = HeaderName::from_static("funk-replay");
 const JOB: HeaderName = HeaderName::from_static("funk-job");
 /// Request header: why the job has failed for good, percent-encoded.
 const FAILURE: HeaderName = HeaderName::from_static("funk-failure");
+/// Request header: the job is a run, and the body is its argument.
+const RUN: HeaderName = HeaderName::from_static("funk-run");
 /// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
 /// On the state URL: where a reader is in a log, and which entity it stays with.

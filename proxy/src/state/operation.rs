@@ -204,6 +204,7 @@ pub(super) enum Step {
         /// Whether the program wants the number of the try, and a transaction for it.
         has_tries: bool,
         limit: Option<Box<Limit>>,
+        child: Option<Box<funk_state::internal::blob::ChildCall>>,
         /// The race that has started it.
         race: Option<Box<str>>,
         /// The calling code may know the outcomes of so many turns.

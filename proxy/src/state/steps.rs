@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_state::Error;
 use funk_state::internal::blob::{
     self, Attempt, Awaited, Blob, Caller, InTurn, JobChange, Origin, Outcomes, Waited,
 };
+use funk_state::{Error, JobOutcome};
 use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::operation::{JobOrder, Step};
 use super::reply::{Reply, with_body};
+use super::runs::outcome_json;
 use super::trace::{self, Trace};
 
 /// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.
@@ -116,17 +117,31 @@ impl Step {
                 reports_errors,
                 has_tries,
                 limit,
+                child,
                 race,
                 seen,
             } => {
                 let (caller, race) = (caller(reports_errors, is_in_try), race.as_deref());
-                let origin = Origin { caller, race, seen };
+                let child = child.as_deref();
+                let origin = Origin {
+                    caller,
+                    race,
+                    seen,
+                    child,
+                };
                 let begun = blob.begin_step(job, &name, origin, limit.as_deref());
                 let (step, turn) = begun.await?;
                 let reply = match step {
                     blob::Step::Done(result) => Reply::Value(Some(result)),
                     blob::Step::New(id, number) if has_tries => {
-                        Reply::Status(StatusCode::CREATED, format!("{id} {number}"))
+                        let outcome = child.and_then(|_| job.child_outcome(&name));
+                        let outcome = outcome
+                            .map(|it| it.map_or_else(JobOutcome::Failed, JobOutcome::Succeeded));
+                        let line = outcome.map(|it| format!("\n{}", outcome_json(it)));
+                        Reply::Status(
+                            StatusCode::CREATED,
+                            format!("{id} {number}{}", line.unwrap_or_default()),
+                        )
                     }
                     blob::Step::New(id, _) => Reply::Status(StatusCode::CREATED, id),
                     blob::Step::Failed(error) => {
@@ -165,7 +180,12 @@ impl Step {
             } => {
                 let is_race = matches!(awaited, Awaited::Race(_));
                 let (caller, race) = (caller(is_polled, is_in_try), None);
-                let origin = Origin { caller, race, seen };
+                let origin = Origin {
+                    caller,
+                    race,
+                    seen,
+                    child: None,
+                };
                 let (waited, turn) = blob.poll_wait(job, &name, awaited, until, origin).await?;
                 let reply = match waited {
                     Waited::Received(source, value) if is_race => Reply::Json(

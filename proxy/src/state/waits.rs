@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use funk::internal::lock;
 use funk::runtime::Environment;
+use funk_state::EntityClient;
 use funk_state::internal::blob::job_outcome;
-use funk_state::{EntityClient, JobOutcome};
-use serde_json::json;
 use tokio::sync::oneshot;
 
 use super::fault::Fault;
 use super::query::{Query, duration, name};
-use super::reply::{Reply, with_body};
+use super::reply::Reply;
+use super::runs::outcome_json;
 
 /// How long the outcome of a commit is kept for the program.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,11 +74,6 @@ pub(super) async fn job_result(client: &EntityClient, query: &str) -> Result<Rep
     ))?;
     let timeout = timeout(&mut query)?;
     query.end()?;
-    let outcome = match job_outcome(client, kind.as_str(), key, &job, timeout).await? {
-        JobOutcome::Succeeded(result) => with_body(json!({"state": "ended"}), &result),
-        JobOutcome::Failed(reason) => json!({"state": "failed", "reason": reason}),
-        JobOutcome::NoResult => json!({"state": "ended"}),
-        _ => json!({"state": "running"}),
-    };
-    Ok(Reply::Json(outcome.to_string()))
+    let outcome = job_outcome(client, kind.as_str(), key, &job, timeout).await?;
+    Ok(Reply::Json(outcome_json(outcome).to_string()))
 }

@@ -1,5 +1,6 @@
 """The examples of the manual, with what mypy needs to check them. `.ci/tool site.excerpts` compares them with the pages."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Protocol
@@ -219,3 +220,34 @@ def without_the_sdk(request: Request, user: dict[str, int], password: str, accep
 async def limits(job: AsyncJob, send: Callable[[str], None], tenant: str) -> None:
     mail = Limit("mail", concurrency=10, per_key=2, rate=(100, 60))
     await job.step("send", send, limit=mail.key(tenant))
+
+
+@dataclass
+class Page:
+    id: str
+
+
+@dataclass
+class Image:
+    url: str
+
+
+class Printer(Protocol):
+    async def draw(self, step_id: str, page: Page) -> Image: ...
+
+
+def functions(app: FastAPI, pages: Kind, books: Kind, printer: Printer) -> None:
+    @pages.job("render")
+    async def render(job: AsyncJob, page: Page) -> Image:
+        image: Image = await job.step("draw", lambda id: printer.draw(id, page), Image)
+        return image
+
+    @app.post("/render")
+    async def render_page(page: Page) -> Image:  # The route has no key.
+        image: Image = await pages.run(page.id, "render", page)
+        return image
+
+    @books.job("print")
+    async def print_book(job: AsyncJob, content: list[Page]) -> list[Image]:
+        children = [job.run(f"page-{page.id}", pages, page.id, "render", page) for page in content]
+        return list(await asyncio.gather(*children))

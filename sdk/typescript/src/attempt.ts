@@ -24,7 +24,7 @@ const PERMITTED = 200;
 const MAX_REASON_CHARACTERS = 1024;
 /** How long an attempt waits for the steps of one that was stopped. An action may ignore its signal, and hang. */
 const MAX_OVERLAP_WAIT_MS = 30_000;
-/** For so long after the end of a limited step, its queued siblings keep the attempt running. One of them is likely to get its place. */
+/** For so long after the end of a limited step or a child, its pending siblings keep the attempt running. One of them is likely to follow. */
 const ADMISSION_MS = 1000;
 
 /** An action throws this to run again, although nothing has failed. */
@@ -45,6 +45,8 @@ export interface Setup {
   version: number;
   /** Whether each step must be marked as begun before its action runs. */
   marksSteps: boolean;
+  /** Whether the job is a run, and so has an argument. */
+  isRun: boolean;
 }
 
 /** Where a step is called. */
@@ -98,6 +100,10 @@ export class Attempt {
   readonly #due: Due;
   /** Set while steps may begin without a mark. */
   #permits: Permits | undefined;
+  /** The stored argument of a run. */
+  argument: Stored | undefined;
+  /** Whether the job has called `setResult`, which overrides its return value. */
+  hasResult = false;
   #hasReturned = false;
   #hasSucceeded = false;
   /** Once this is set, running steps still store their results, but no other begins. */
@@ -349,7 +355,7 @@ export class Attempt {
 
   /** A step of a race has no `order` of its own. */
   async step<R>(plan: StepPlan<R>, order: Order = { seen: 0 }): Promise<R> {
-    if (plan.limit) this.#checkMayQueue(plan.name);
+    if (plan.limit || plan.child) this.#checkMayQueue(plan);
     if (this.#steps.has(plan.name)) this.abort(new TypeError(`the job runs the step "${plan.name}" twice at once; give each its own name`));
     const misuse = this.#replay.misuse('steps', plan.name);
     if (misuse) this.abort(misuse);
@@ -361,7 +367,7 @@ export class Attempt {
       // The changes since the call must not go along with a stored step, because the owner would discard them (rule W23).
       const isReplayed = stored && !this.#failure;
       if (isReplayed) order.turn = stored.turn;
-      const result = await (isReplayed ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit ? this.#runQueued(plan, order) : this.#runTries(plan, order));
+      const result = await (isReplayed ? this.decodeResult(plan.name, bodyOf(stored), plan) : plan.limit || plan.child ? this.#runQueued(plan, order) : this.#runTries(plan, order));
       this.#replay.noteEnded('steps', plan.name);
       return result;
     } finally {
@@ -369,16 +375,17 @@ export class Attempt {
     }
   }
 
-  #checkMayQueue(name: string): void {
+  #checkMayQueue<R>({ name, child }: StepPlan<R>): void {
     const caller = this.caller;
     if (!caller) return;
-    const error = excuse(new TypeError(`the step "${name}" has a limit, and could deadlock inside another step; put the limit on the outer step`));
+    const limited = `the step "${name}" has a limit, and could deadlock inside another step; put the limit on the outer step`;
+    const error = excuse(new TypeError(child ? `the child "${name}" is run inside a step; run it from the job's own code` : limited));
     // An action that catches the error must not store a result without this step.
     for (let outer: Try | undefined = caller; outer; outer = outer.caller) outer.transaction.failure ??= { error };
     this.abort(error);
   }
 
-  /** Runs the tries of a step that has a limit. */
+  /** Runs the tries of a step that has a limit or a child. */
   async #runQueued<R>(plan: StepPlan<R>, order: Order): Promise<R> {
     this.#limited++;
     try {
@@ -433,10 +440,11 @@ export class Attempt {
   /** Asks the proxy for a step's outcome, and runs its action if it has none. */
   async #runTry<R>(plan: StepPlan<R>, call: Call): Promise<{ result: R } | Raised | 'pending' | 'early' | 'retried' | 'lost'> {
     const { session, setup } = this;
-    const { name, limit, race } = plan;
+    const { name, child, race } = plan;
+    const further = plan.limit ?? child?.parameters;
     const { caller, cancel, order, update, isFirst } = call;
-    const query = `?errors=true&tries=true&${race ? `race=${escape(race.name)}` : `seen=${order.seen}`}${limit ? `&${limit}` : ''}`;
-    const begin = () => session[isFirst && !this.#holdsChanges(caller) ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query);
+    const query = `?errors=true&tries=true&${race ? `race=${escape(race.name)}` : `seen=${order.seen}`}${further ? `&${further}` : ''}`;
+    const begin = () => session[isFirst && !this.#holdsChanges(caller) ? 'beginStep' : 'askAgain'](this.#transactionOf(caller), this.path('steps', name) + query, child?.argument);
     this.#due.forget(name);
     const begun = await (this.#beginWithPermit(plan, order) ?? this.#send(begin, cancel, update));
     order.turn = begun.turn;
@@ -467,10 +475,10 @@ export class Attempt {
   }
 
   /** The reply that the proxy would give to the beginning of a step, if a permit proves that. */
-  #beginWithPermit<R>({ name, policy, timeout, retry, limit, isUpdate }: StepPlan<R>, { seen }: Order): Reply | undefined {
+  #beginWithPermit<R>({ name, policy, timeout, retry, limit, child, isUpdate }: StepPlan<R>, { seen }: Order): Reply | undefined {
     const id = this.#permits?.take(name);
     // Only a request can tell the owner that the job acts on an error.
-    if (id === undefined || seen > 0 || policy || timeout || retry || limit || isUpdate) return undefined;
+    if (id === undefined || seen > 0 || policy || timeout || retry || limit || child || isUpdate) return undefined;
     // A step in a race or inside another is never the only open operation.
     if (this.#open > 1 || !this.#canReplay() || this.#replay.result(name)) return undefined;
     return isValidName(name) ? { status: BEGUN, text: `${id} 1` } : undefined;

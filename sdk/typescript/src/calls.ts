@@ -15,7 +15,7 @@ const RETRY_TIMEOUT_MS = 20_000;
 const FIRST_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 /** The proxy allows no longer wait. */
-const MAX_WAIT_SECONDS = 60;
+export const MAX_WAIT_SECONDS = 60;
 /** Fewer failures of a schedule are normal while a node starts. */
 const FAILURES_PER_WARNING = 60;
 
@@ -59,23 +59,25 @@ export function retry<R>(session: Session | undefined, attempt: (url: string) =>
   return withBackoff(session, once, (error) => (live?.isClosed === true && isExpired(error)) || isRetryable(error), signal);
 }
 
-export function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
-  const send = () => sendCall(session, kind, key, message, options);
+/** A job or a try must not end, or begin to wait, before a call that it has not awaited. */
+export function asCall<R>(session: Session | undefined, send: () => Promise<R>): Promise<R> {
   const attempt = session?.isClosed ? undefined : session?.attempt;
-  // A job or a try must not end, or begin to wait, before a call that it has not awaited.
   return attempt && !attempt.caller?.transaction.isClosed ? attempt.trackCall(send) : send();
 }
 
-async function sendCall<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, { idempotencyKey, traceparent }: CallOptions = {}): Promise<Reply> {
-  const target = `/call?${address(kind, key)}`;
-  const body = encodeMessage(message);
+export function call<Reply>(session: Session | undefined, kind: string, key: string, message: Message<unknown, Reply>, options?: CallOptions): Promise<Reply> {
+  return asCall(session, async () => decodeReply(message, await postOnce(session, `/call?${address(kind, key)}`, encodeMessage(message), options)));
+}
+
+/** Posts a call or a run with the idempotency key that makes it take effect once. Returns the body of the response. */
+export async function postOnce(session: Session | undefined, target: string, body: string, { idempotencyKey, traceparent }: CallOptions = {}): Promise<string> {
   const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) };
   const post = (url: string, added?: Record<string, string>) => request('POST', url + target, { body, headers: { ...headers, ...added } });
   const cause = idempotencyKey || session?.kind === 'request' ? undefined : currentCause();
   const derived = !idempotencyKey && session?.kind === 'request' ? await callWithDerivedKey(session, post) : undefined;
   // Only the proxy that has sent the cause knows it. After a restart it responds with 410, which is final.
   const caused = cause === undefined ? undefined : { 'funk-derive': 'true', 'funk-cause': cause };
-  return decodeReply(message, (derived ?? (await retry(session, (url) => post(url, caused)))).text);
+  return (derived ?? (await retry(session, (url) => post(url, caused)))).text;
 }
 
 /**
@@ -119,10 +121,14 @@ export function resultOf(outcome: Outcome): Stored | undefined {
   return (outcome.text ?? outcome.base64) === undefined ? undefined : bodyOf(outcome);
 }
 
-export async function awaitResult(session: Session | undefined, kind: string, key: string, job: string, seconds: number): Promise<Stored | undefined> {
+export function checkUnlocked(session: Session | undefined, kind: string, key: string): void {
   if (session?.isInTransaction && session.entity?.kind === kind && session.entity.key === key) {
     throw new TypeError('the job cannot run while this transaction is open; await commit() first');
   }
+}
+
+export async function awaitResult(session: Session | undefined, kind: string, key: string, job: string, seconds: number): Promise<Stored | undefined> {
+  checkUnlocked(session, kind, key);
   const deadline = performance.now() + seconds * 1000;
   do {
     const outcome = await askOutcome(session, kind, key, job, (deadline - performance.now()) / 1000);

@@ -9,7 +9,7 @@ export class GiveUp extends Error {
 /** A result cannot be stored. The program has not chosen to give up, so the job is kept. */
 export class Unstorable extends GiveUp {}
 
-/** The awaited job has failed for good, or was aborted. The message is the reason. */
+/** The awaited job has failed for good, or was aborted. A run also throws it if it was cancelled, or does not exist. The message is the reason. */
 export class JobFailed extends Error {
   /** The name of the error's class. */
   override readonly name = 'JobFailed';

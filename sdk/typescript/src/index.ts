@@ -23,6 +23,7 @@ export { Limit, type LimitOptions } from './limits.js';
 export { message, type Message, type MessageOptions, type MessageType, type Rejection } from './messages.js';
 export { transaction, type TransactionOptions } from './outside.js';
 export type { Found, Index, Page, Prefix, Query } from './queries.js';
+export type { ChildOptions, RunOptions, StartOptions } from './runs.js';
 export { structured } from './structured.js';
 export { LogEnded, LogTrimmed, type TailOptions, type WaitOptions } from './tail.js';
 export type { Term } from './terms.js';

@@ -4,12 +4,14 @@ import { askOutcome, resultOf, type Outcome } from './calls.js';
 import { json, type Codec } from './codecs.js';
 import type { Definition } from './definition.js';
 import { Entity, retries, time, type Origin, type RetryPolicy, type When } from './entity.js';
-import { excuse, JobFailed } from './failures.js';
+import { excuse, JobFailed, reading } from './failures.js';
 import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import type { Limit } from './limits.js';
+import type { AnyKind } from './posted.js';
 import { bodyOf, type Body, type Stored } from './protocol.js';
 import { resultJson, type Reading } from './results.js';
+import { childOf, resultOfChild, type ChildOptions } from './runs.js';
 import type { Session } from './session.js';
 import { enclosingTry, raceIsOver, whenAborted, type StepPlan } from './tries.js';
 
@@ -108,6 +110,12 @@ export class Job<T = unknown> extends Entity<T> {
   /** The version under which the job began. That of its handler may be higher by now. */
   get version(): number {
     return this.#attempt.setup.begunVersion ?? this.#attempt.setup.version;
+  }
+
+  /** The argument of a run, for `onJobFailed`. `undefined` for any other job. */
+  get argument(): unknown {
+    const stored = this.#attempt.argument;
+    return stored === undefined ? undefined : reading(() => json.decode(stored));
   }
 
   /** Inside an action: the number of its try, from 1. Each error raises it, and it never falls. A crash or a move repeats a try under the same number. */
@@ -236,10 +244,22 @@ export class Job<T = unknown> extends Entity<T> {
   /**
    * Sets what those who wait for the job get once it has ended. It stays until the job is started again.
    *
-   * What the job's handler returns is ignored.
+   * It overrides what the job's handler returns.
    */
   setResult<R>(value: R, codec: Codec<R> = json): void {
+    this.#attempt.hasResult = true;
     this.#session.write('PUT', '/result', this.#attempt.encode(this.jobName, value, codec));
+  }
+
+  /**
+   * A step that runs a job of any entity as a child, and returns its result. Several can run at once, and this job holds no task meanwhile.
+   *
+   * The child starts once. If this job ends, is cancelled or fails for good first, the child is aborted, so that it compensates.
+   * If the child fails for good or is cancelled, this rejects with `JobFailed`. Unless the job catches that, it fails for good too.
+   */
+  run<R = unknown>(name: string, kind: AnyKind, key: Key, job: string, argument?: unknown, options: ChildOptions = {}): Promise<R> {
+    const child = childOf(kind.definition, key, job, argument, options);
+    return this.#step({ ...planOf(name, () => resultOfChild<R>(name, enclosingTry(this.#session)?.outcome ?? ''), {}), child });
   }
 
   /**

@@ -1,5 +1,5 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
-import { awaitResult, call, running, setSchedule, type CallOptions } from './calls.js';
+import { asCall, awaitResult, call, checkUnlocked, running, setSchedule, type CallOptions } from './calls.js';
 import type { ChangePage } from './changes.js';
 import { json, type Codec } from './codecs.js';
 import type { Entry } from './collections.js';
@@ -16,6 +16,7 @@ import { transactionOf, type TransactionOptions } from './outside.js';
 import { address, bodyOf, checkName, checkNewName, query, type Body } from './protocol.js';
 import { Index } from './queries.js';
 import { markKeyed } from './routes.js';
+import { awaitRun, invocation, requestRun, type RunOptions, type StartOptions } from './runs.js';
 import { tail, type TailOptions } from './tail.js';
 import type { Term } from './terms.js';
 import { checkVersion } from './versions.js';
@@ -183,7 +184,39 @@ export class Kind<T = unknown> {
   }
 
   /**
-   * Waits for the end of a job, and returns what it has given to `setResult`. Commit the transaction that starts it first.
+   * Starts a run of a job with this argument, and returns its result. Each call has a run of its own, but a retried request gets the same one.
+   *
+   * Both values are JSON, and `undefined` becomes `null`. Rejects with `JobFailed` if the run fails for good or is cancelled.
+   * After the timeout it rejects with a `TimeoutError`, and the run goes on. In a job use {@link Job.run}.
+   */
+  run<R = unknown>(key: Key, job: string, argument?: unknown, { timeout = 20, ...options }: RunOptions = {}): Promise<R> {
+    const [session, deadline] = [running.getStore(), performance.now() + timeout * 1000];
+    return reportIfIgnored(asCall(session, async () => {
+      const outcome = await this.#requestRun(key, job, argument, options, timeout);
+      return awaitRun<R>(session, this.name, this.definition.checkKey(key), outcome.id, deadline, outcome);
+    }));
+  }
+
+  /** Starts a {@link Kind.run | run} without waiting for its end. Returns its id, which is the name of its job. */
+  start(key: Key, job: string, argument?: unknown, options: StartOptions = {}): Promise<string> {
+    return reportIfIgnored(asCall(running.getStore(), async () => (await this.#requestRun(key, job, argument, options)).id));
+  }
+
+  /** Waits for the run with this id, as {@link Kind.run} does. Its outcome stays for a day. */
+  async runResult<R = unknown>(key: Key, id: string, { timeout = 20 }: Pick<RunOptions, 'timeout'> = {}): Promise<R> {
+    const [session, text] = [running.getStore(), this.definition.checkKey(key)];
+    checkUnlocked(session, this.name, text);
+    return awaitRun<R>(session, this.name, text, id, performance.now() + timeout * 1000);
+  }
+
+  #requestRun(key: Key, job: string, argument: unknown, { idempotencyKey, traceparent, ...policy }: StartOptions, seconds?: number): ReturnType<typeof requestRun> {
+    const session = running.getStore();
+    checkUnlocked(session, this.name, this.definition.checkKey(key));
+    return requestRun(session, job, invocation(this.definition as Definition<unknown>, key, job, argument, policy), { idempotencyKey, traceparent }, seconds);
+  }
+
+  /**
+   * Waits for the end of a job, and returns its result. Commit the transaction that starts it first.
    *
    * Returns `undefined` if the job has set no result, was cancelled, or was never started. Rejects with `JobFailed`, or with a
    * `TimeoutError` after `timeout` seconds, 20 by default.
@@ -193,8 +226,12 @@ export class Kind<T = unknown> {
     return stored === undefined ? undefined : codec.decode(stored);
   }
 
-  /** Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work. */
-  job(name: string, handler: (job: Job<T>, suffix: string) => unknown, { version = 1, markSteps = true }: JobOptions = {}): this {
+  /**
+   * Runs the job `name`, and all that are called `name:SUFFIX`. Pass `job.signal` to its slow work.
+   *
+   * The handler gets the argument of a {@link Kind.run | run}, or else the suffix. What it returns is the job's result.
+   */
+  job<A = string>(name: string, handler: (job: Job<T>, argument: A) => unknown, { version = 1, markSteps = true }: JobOptions = {}): this {
     checkVersion(`the job ${name}`, version);
     this.definition.register('job', checkName(name), handler);
     this.definition.jobs.set(name, { version, markSteps });

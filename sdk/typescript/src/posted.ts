@@ -15,6 +15,7 @@ import type { Kind } from './kind.js';
 import { decodeMessage, decodeRejection, REJECTED, UNREAD } from './messages.js';
 import { ForeignRequest, requireLocal, requireOwnProxy } from './own-proxy.js';
 import { bodyOf, checkName } from './protocol.js';
+import { encodeResult } from './results.js';
 import { declareRoutes, type Endpoint } from './routes.js';
 import type { Session } from './session.js';
 import { contentForCaller, contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
@@ -47,13 +48,24 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
     begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
     version,
     marksSteps: markSteps || has('funk-failure'),
+    isRun: has('funk-run'),
   });
 }
 
-function handleJob(definition: Definition<unknown>, job: Job): unknown {
+async function handleJob(definition: Definition<unknown>, job: Job, attempt: Attempt): Promise<unknown> {
   const handler = definition.handler('job', job.jobName);
-  if (job.jobFailure === undefined) return handler(job as never, suffix(job.jobName) as never);
-  return definition.onJobFailed?.(job as never, job.jobFailure as never);
+  if (job.jobFailure !== undefined) return definition.onJobFailed?.(job as never, job.jobFailure as never);
+  const { isRun } = attempt.setup;
+  const result = await handler(job as never, (isRun ? job.argument : suffix(job.jobName)) as never);
+  if (result === undefined || attempt.hasResult) return;
+  if (isRun) return job.setResult(result);
+  // Nobody may be waiting for this result, so it must not end the job.
+  try {
+    encodeResult(job.jobName, result, json);
+  } catch (error) {
+    return console.warn(describe(error));
+  }
+  job.setResult(result);
 }
 
 /** The proxy sends its message again while more signals are left. */
@@ -83,7 +95,8 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
   const ignoreShutdown = job && cancelAtShutdown(session.controller);
   try {
     const reply = await runHandler(session, async () => {
-      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job), job.jobFailure === undefined));
+      if (attempt?.setup.isRun) attempt.argument = await read();
+      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job, attempt), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';

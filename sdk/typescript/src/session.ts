@@ -320,8 +320,8 @@ export class Session {
   }
 
   /** Commits, and begins a step. */
-  beginStep(caller: Transaction, path: string): Promise<Reply> {
-    return this.#end(caller, 'commit', operation('POST', path));
+  beginStep(caller: Transaction, path: string, body?: string): Promise<Reply> {
+    return this.#end(caller, 'commit', operation('POST', path, body));
   }
 
   /** Commits, and returns the outcome of a wait or a sleep. If the attempt is to end, the session is suspended. */

@@ -5,6 +5,7 @@ import { PlatformError } from './error.js';
 import { reasonToGiveUp, StepTimeout } from './failures.js';
 import { Rejections } from './ignored.js';
 import type { Reading } from './results.js';
+import type { Invocation } from './runs.js';
 import type { Session } from './session.js';
 import { Transaction } from './transaction.js';
 
@@ -22,6 +23,8 @@ export interface StepPlan<R> extends Reading<R> {
   policy?: string | undefined;
   /** The parameters of its limit, if it has one. */
   limit?: string | undefined;
+  /** The child that it runs, if it has one. */
+  child?: Invocation | undefined;
   /** The timeout of each try, in seconds. */
   timeout?: number | undefined;
   retry?: ((error: unknown, tryNumber: number) => boolean | number) | undefined;
@@ -56,6 +59,8 @@ export function whenAborted(signal: AbortSignal, listener: () => void): () => vo
 export class Try {
   readonly id: string;
   readonly number: number;
+  /** How the step's child has ended, if it has one. */
+  readonly outcome: string;
   readonly transaction: Transaction;
   /** Set if it can be cancelled before its attempt ends. That cancels the steps and waits inside it too. */
   cancelled: AbortSignal | undefined;
@@ -78,7 +83,9 @@ export class Try {
     /** Set if it is an `updateOnce`. It resolves at its end. */
     readonly update: Promise<void> | undefined,
   ) {
-    const [id = '', number] = begun.split(' ');
+    const [line = '', outcome = ''] = begun.split('\n');
+    const [id = '', number] = line.split(' ');
+    this.outcome = outcome;
     this.id = id;
     this.number = Number(number);
     this.transaction = new Transaction(id);

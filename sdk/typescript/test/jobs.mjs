@@ -1,6 +1,7 @@
 // The program of jobs.test.mjs. /KIND/KEY calls methods of an entity in one transaction, and responds with their results.
 import express from 'express';
 import { attach, JobFailed } from 'funk-cluster';
+import { books, callKind, pages } from './families.mjs';
 import { queues } from './limited.mjs';
 import { pay, reverting, seats, sellers } from './once.mjs';
 import { ask, chats, Paid, sales } from './patterns.mjs';
@@ -8,9 +9,10 @@ import { accounts } from './replays.mjs';
 import { guarded, lenient, trials } from './tries.mjs';
 import { parcels } from './unobserved.mjs';
 
-const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, accounts, queues, sales, chats];
+const kinds = [trials, guarded, lenient, parcels, sellers, reverting, seats, accounts, queues, sales, chats, books, pages];
 const app = express().use(express.json({ strict: false }));
 app.post('/ask', ask);
+app.post('/kinds', callKind);
 app.post('/pay', pay);
 app.post('/webhook', async ({ body: [key, payment] }, response) => response.end(await sales.call(key, Paid(payment))));
 for (const kind of kinds) {

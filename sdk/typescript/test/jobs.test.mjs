@@ -405,3 +405,42 @@ test('through a restart', async (t) => {
   await cluster.restart();
   for (const [name, halves] of running) await t.test(name, () => halves.next());
 });
+
+const onKind = (...call) => client.post('/kinds', call);
+
+test('each caller gets the result of its own run, and a retry gets the same run', async () => {
+  const page = create('page');
+  const run = (text, options = {}) => onKind('page', 'run', page.key, 'count', { text, seconds: 0.2 }, options);
+  assert.deepEqual(await Promise.all([run('a'), run('a b', { idempotencyKey: 'k' }), run('a b', { idempotencyKey: 'k' })]), [1, 2, 2]);
+  assert.match(await run('c', { idempotencyKey: 'k' }), /another argument/);
+  assert.deepEqual((await page.notes()).sort(), ['a', 'a b']);
+  assert.equal(await onKind('page', 'run', page.key, 'erase'), null);
+});
+
+test('a run without a result rejects', async () => {
+  const page = create('page');
+  assert.equal(await onKind('page', 'run', page.key, 'count', { text: '' }), 'JobFailed: the page is empty');
+  const id = await onKind('page', 'start', page.key, 'count', { text: 'a', seconds: 86_400 });
+  assert.match(await onKind('page', 'runResult', page.key, id, { timeout: 0.1 }), /^TimeoutError/);
+  assert.match(await onKind('page', 'runResult', 'other', id), /^JobFailed: there is no such run/);
+  await page.transact(['cancelJob', id]);
+  assert.equal(await onKind('page', 'runResult', page.key, id), 'JobFailed: it was cancelled');
+});
+
+test('what any job returns is its result if that can be stored', async () => {
+  const page = create('page');
+  assert.deepEqual([await page.run('plain:text'), await page.run('plain:odd')], ['text', null]);
+});
+
+test('each of more children than an entity runs at once runs once', async () => {
+  const [page, texts] = [create('page'), Array.from({ length: 50 }, (_, number) => `page ${number}`).sort()];
+  assert.equal(await onKind('book', 'run', page.key, 'total', texts.map((text) => ({ text }))), 100);
+  assert.deepEqual((await page.notes()).sort(), texts);
+});
+
+test('a child that fails ends its parent, unless the parent handles that', async () => {
+  const [page, endless] = [create('page'), { text: 'a', seconds: 86_400 }];
+  assert.equal(await onKind('book', 'run', page.key, 'total', [endless, { text: '', seconds: 0.2 }]), 'JobFailed: the child "page-1" has failed: the page is empty');
+  await until(async () => (await page.notes()).includes('undo a: its parent has failed'));
+  assert.equal(await onKind('book', 'run', page.key, 'careful', endless), 'the child "page" has failed: it has timed out after 500ms');
+});

@@ -137,15 +137,17 @@ export function payments(refund: (sale: Entity, payment: string) => void) {
   });
 }
 
-export function awaiting(app: Express, chats: Kind) {
-  const Ask = message('Ask');
-  chats.on(Ask, (chat) => chat.startJob('answer'));
+type Page = { id: string };
+type Image = string;
 
-  app.post('/ask', async (request, response) => {
-    const key = String(request.query.chat);
-    await chats.call(key, Ask(), { idempotencyKey: request.get('idempotency-key') });
-    response.json(await chats.jobResult(key, 'answer', { timeout: 60 }));
+export function functions(app: Express, pages: Kind, books: Kind, printer: { draw(id: string, page: Page): Promise<Image> }) {
+  pages.job('render', (job, page: Page) => job.step('draw', (id) => printer.draw(id, page)));
+
+  app.post('/render', async (request, response) => {
+    response.json(await pages.run<Image>(request.body.id, 'render', request.body));
   });
+
+  books.job('print', (job, content: Page[]) => Promise.all(content.map((page) => job.run<Image>(`page-${page.id}`, pages, page.id, 'render', page))));
 }
 
 export async function queries() {

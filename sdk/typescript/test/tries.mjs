@@ -178,9 +178,9 @@ guarded.job('ship', chargeAndShip).job('give-up', chargeAndShip).onJobFailed((jo
 /** The steps whose beginnings the SDK has sent to the proxy. */
 const asked = new Set();
 const { beginStep } = Session.prototype;
-Session.prototype.beginStep = function (caller, path) {
+Session.prototype.beginStep = function (caller, path, body) {
   asked.add(path.split(/[/?]/)[2]);
-  return beginStep.call(this, caller, path);
+  return beginStep.call(this, caller, path, body);
 };
 
 /** Its length takes two bytes in the digest of the id. */

@@ -36,6 +36,11 @@ tokio::task_local! {
     pub(crate) static JOB_CAUSE: Arc<Cause>;
 }
 
+pub(super) fn task_cause() -> Option<Arc<Cause>> {
+    let of_job = |_| JOB_CAUSE.try_with(Arc::clone);
+    CAUSE.try_with(Arc::clone).or_else(of_job).ok()
+}
+
 /// Sends messages to entities, from a node ([`Cluster`]) or from outside the cluster ([`Client`]).
 ///
 /// Create one and clone it: an entity keeps a receipt for each `EntityClient` that has changed it recently.
@@ -113,9 +118,7 @@ impl EntityClient {
             deadline: DEFAULT_DEADLINE,
             idempotency_key: None,
             handler: Execution::current(),
-            cause: (CAUSE.try_with(Arc::clone))
-                .or_else(|_| JOB_CAUSE.try_with(Arc::clone))
-                .ok(),
+            cause: task_cause(),
         };
         Ask(envelope, PhantomData)
     }

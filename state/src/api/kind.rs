@@ -22,6 +22,7 @@ use crate::api::job::Job;
 use crate::api::job::handlers::Jobs;
 use crate::api::job::unread::{self, UnreadSignal};
 use crate::api::repeat::Repeat;
+use crate::api::runs::JobFunction;
 use crate::api::snapshot::Snapshot;
 use crate::format::json::{self, Decode, Problem, Versions};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
@@ -410,6 +411,29 @@ impl<T: EntityState> Kind<T> {
         let old = named.insert(name.to_owned(), Box::new(move |job| Box::pin(handler(job))));
         assert!(old.is_none(), "two handlers run the job {name:?}");
         self
+    }
+
+    /// Runs a job that takes an argument, and whose return value is its result. See [`JobFunction`].
+    ///
+    /// # Panics
+    ///
+    /// If the function belongs to another kind, or its name has a handler already.
+    pub fn function<A, R, F>(
+        self,
+        function: JobFunction<A, R>,
+        handler: impl Fn(Job<T>, A) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        A: DeserializeOwned,
+        R: Serialize + DeserializeOwned,
+        F: Future<Output = Result<R, BoxError>> + Send + 'static,
+    {
+        let kind = &self.schema.name;
+        assert!(
+            function.kind == *kind,
+            "{function:?} is no function of the kind {kind:?}"
+        );
+        self.job(function.name, super::job::handlers::of_function(handler))
     }
 
     /// Continues a job that has failed for good: by [`GiveUp`](crate::GiveUp), in its last attempt, or by [`Entity::abort_job`]. The handler gets the reason.

@@ -10,5 +10,6 @@ pub(crate) mod job;
 pub(crate) mod kind;
 pub(crate) mod query;
 pub(crate) mod repeat;
+pub(crate) mod runs;
 pub(crate) mod snapshot;
 pub(crate) mod subscription;

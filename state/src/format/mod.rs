@@ -13,6 +13,7 @@ pub(crate) mod position;
 pub(crate) mod record;
 pub(crate) mod rejected;
 pub(crate) mod repeat;
+pub(crate) mod runs;
 mod sections;
 pub(crate) mod steps;
 pub(crate) mod tickets;

@@ -48,6 +48,32 @@ pub struct JobStatus {
     pub limits: Vec<LimitedStep>,
     /// Changes when the job moves on, so that a repair can name what was listed. An owner of 0.1.4 reports none.
     pub revision: Option<String>,
+    /// The job whose [child](crate::Job::run) it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<RelatedJob>,
+    /// How many of its children have not ended.
+    pub open_children: u32,
+    /// Up to eight of those.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub children: Vec<RelatedJob>,
+}
+
+/// The parent or a child of a job.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct RelatedJob {
+    /// The kind and the key of its entity, without the content.
+    #[serde(flatten)]
+    pub entity: Exported,
+    /// Its name.
+    pub job: String,
+}
+
+impl RelatedJob {
+    fn new((entity, job): (RecordKey, String)) -> Self {
+        let entity = line(&entity, None);
+        Self { entity, job }
+    }
 }
 
 impl JobStatus {
@@ -70,6 +96,9 @@ impl JobStatus {
             failures: report.timer.failures,
             due_ms: report.timer.due_ms,
             last_error: report.last_error,
+            parent: report.relatives.parent.map(RelatedJob::new),
+            open_children: report.relatives.open,
+            children: Vec::from_iter(report.relatives.children.into_iter().map(RelatedJob::new)),
             limits: report.tickets.into_iter().map(LimitedStep::new).collect(),
         }
     }
@@ -216,10 +245,12 @@ impl EntityClient {
             postcard::take_from_bytes(&response)
                 .map_err(|_| Error::invalid("the owner's response cannot be read"))?;
         // An owner of 0.1.4 sends none.
-        let revisions: Vec<_> = postcard::from_bytes(revisions).unwrap_or_default();
-        let mut revisions = revisions.into_iter();
+        let (revisions, relatives): (Vec<_>, Vec<_>) =
+            postcard::from_bytes(revisions).unwrap_or_default();
+        let (mut revisions, mut relatives) = (revisions.into_iter(), relatives.into_iter());
         for (report, own) in reports.iter_mut().zip(tickets) {
             (report.tickets, report.revision) = (own, revisions.next().flatten());
+            report.relatives = relatives.next().unwrap_or_default();
         }
         Ok((reports.into_iter().map(JobStatus::new).collect(), rest))
     }

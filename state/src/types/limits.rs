@@ -86,6 +86,12 @@ pub const MAX_MEMORY_FEED_BYTES: u64 = 64 << 20;
 pub const MAX_COUNT: usize = 100_000;
 /// Maximum number of jobs of one entity. It also keeps so many failed jobs, and discards the oldest.
 pub const MAX_JOBS: usize = 64;
+/// Maximum number of runs of one entity at once. Further ones wait. Children have some more places, so that their parents cannot lock them out.
+pub const MAX_RUNS: usize = 32;
+/// Maximum size of the argument of a run, and of its result, in bytes.
+pub const MAX_RUN_VALUE_BYTES: usize = 256 << 10;
+/// How long the outcome of a run stays after its end. It stays longer while the handler or step that has started it can run again.
+pub const RUN_OUTCOME_RETENTION: Duration = Duration::from_secs(86_400);
 /// Maximum number of steps, waits and consumed signals of one job, together. Their names have at most [`MAX_NAME_BYTES`], and their values at most
 /// [`MAX_ROW_BYTES`].
 pub const MAX_STEPS: usize = 10_000;

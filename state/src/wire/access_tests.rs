@@ -46,7 +46,7 @@ fn needed_for_call(call: &Call<'_>) -> Certificate {
         Call::Index(..) | Call::JobOutcome { .. } | Call::Top => Certificate::Operator,
         Call::Feed(..) | Call::Operate(..) | Call::FailingTimers(..) => Certificate::Operator,
         Call::Inspect(..) | Call::Wake(..) | Call::Follow(..) => Certificate::Operator,
-        Call::Limits(..) | Call::CanRun(..) => Certificate::Operator,
+        Call::Limits(..) | Call::CanRun(..) | Call::StartRun(..) => Certificate::Operator,
     }
 }
 

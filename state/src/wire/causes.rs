@@ -87,7 +87,7 @@ impl Provenance {
 }
 
 /// Receipts hold these, so the formula is part of the stored format.
-fn digest(value: &impl Serialize) -> u128 {
+pub(crate) fn digest(value: &impl Serialize) -> u128 {
     let digest = Sha256::digest(encode(value));
     u128::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
@@ -280,6 +280,15 @@ impl DerivedCall {
     /// Visible ASCII.
     pub fn idempotency_key(&self) -> Bytes {
         format!("{PREFIX}{:032x}-{}", self.call, self.number).into()
+    }
+
+    /// The id of the run that this call starts, and its caller. A call that differs from an earlier one gets the same id, and is refused (rule E43).
+    pub(crate) fn run_id(&self) -> (u128, u64) {
+        let id = match self.cause.has_ordinals {
+            true => digest(&("run", self.series, self.ordinal)),
+            false => digest(&("run", self.call, self.number)),
+        };
+        (id, self.cause.caller.unwrap_or(0))
     }
 
     /// What is sent with the key.

@@ -11,6 +11,7 @@ pub(crate) mod limits;
 pub(crate) mod lineage;
 pub(crate) mod message;
 pub(crate) mod repair;
+pub(crate) mod runs;
 pub(crate) mod version_8;
 
 use std::collections::BTreeSet;
@@ -130,6 +131,8 @@ pub(crate) enum Call<'a> {
     Limits(limits::LimitCall),
     /// Responds with whether this work can still run (rule E42). Since protocol version 9.
     CanRun(crate::format::causes::Work),
+    /// Responds with nothing. Since protocol version 9.
+    StartRun(Box<runs::StartRun>),
 }
 
 /// The busiest entities of one node.
@@ -357,6 +360,8 @@ pub(crate) struct JobReport {
     /// `None` from an owner of 0.1.4.
     #[serde(skip)]
     pub(crate) revision: Option<u64>,
+    #[serde(skip)]
+    pub(crate) relatives: runs::Relatives,
 }
 
 /// Leaves room for appends.

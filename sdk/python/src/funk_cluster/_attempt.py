@@ -36,7 +36,7 @@ MAX_RESULT_BYTES = 512 << 10
 POLL_INTERVAL = 0.1
 # For so long a wait in a task of its own keeps the attempt running, because another branch may be on its way to a step.
 BRANCH_TIME = 2
-# For so long after the end of a limited step, its queued siblings keep the attempt running. One of them is likely to get its place.
+# For so long after the end of a limited step or a child, its pending siblings keep the attempt running. One of them is likely to follow.
 ADMISSION_TIME = 1
 # How long a step waits to be cancelled as it was in an earlier attempt.
 CUT_OFF_TIME = 10
@@ -111,6 +111,8 @@ class Attempt:
         self._ends: list[None] = []
         # Once this is set, running steps still store their results, but no other begins.
         self.error: BaseException | None = None
+        # Whether the job has called `set_result`, which overrides its return value.
+        self.has_result = False
 
     def _wake(self, steps: Iterable[str]) -> None:
         self._watching.wake(steps)
@@ -330,13 +332,13 @@ class Attempt:
                 if name in self._steps:
                     raise FunkError(500, f"the job runs the step {name!r} twice at once; give each its own name")
                 self._replay.check_unused("steps", name)
-                if options.limit:
-                    self._check_may_queue(name)
+                if options.limit or options.child:
+                    self._check_may_queue(name, options)
                 self._steps.add(name)
             outcome = None
             try:
                 while True:
-                    async with self._turn_at_rest() if is_update else self._queued(name, path) if options.limit else nullcontext():
+                    async with self._turn_at_rest() if is_update else self._queued(name, path) if options.limit or options.child else nullcontext():
                         outcome = await self._outcome(call, path, action, model, options, permit)
                     if outcome is not None:
                         break
@@ -373,15 +375,16 @@ class Attempt:
         """Those of the running code."""
         return own.forks if isinstance(own := self._session.current, Try) else self._forks
 
-    def _check_may_queue(self, name: str) -> None:
+    def _check_may_queue(self, name: str, options: Options) -> None:
         if isinstance(outer := self._session.current, Try):
+            limited = f"the step {name!r} has a limit, and could deadlock inside the step {outer.name!r}; put the limit on the outer step"
             # An action that catches the error must not store a result without this step.
-            outer.failure = FunkError(EXCUSED, f"the step {name!r} has a limit, and could deadlock inside the step {outer.name!r}; put the limit on the outer step")
+            outer.failure = FunkError(EXCUSED, f"the child {name!r} is run inside a step; run it from the job's own code" if options.child else limited)
             raise outer.failure
 
     @asynccontextmanager
     async def _queued(self, name: str, path: str) -> AsyncIterator[None]:
-        """Surrounds all tries of a step that has a limit."""
+        """Surrounds all tries of a step that has a limit or a child."""
         self._limited.add(name)
         try:
             yield
@@ -417,7 +420,9 @@ class Attempt:
     async def _outcome(self, call: Operation, path: str, action: Action, model: Any, options: Options, permit: Permit | None) -> bytes | Exception | None:
         """Tries the step until it has a result, or an error that the job gets. None means that it is early."""
         session, name = self._session, call.name
-        begin = path + query({"errors": "true", "tries": "true", "race": call.race and call.race.name, "seen": call.seen}) + (options.limit._query() if options.limit else "")
+        child, argument = options.child or ({}, b"")
+        begin = path + query({"errors": "true", "tries": "true", "race": call.race and call.race.name, "seen": call.seen, **child})
+        begin += options.limit._query() if options.limit else ""
         async with self._turn_at_rest():
             # Another branch may have had the turn when this step was called.
             if (data := self._take_replayed(call)) is not None:
@@ -425,13 +430,13 @@ class Attempt:
             if permit and not permit.has_expired and self._may_skip_begin(name, options):
                 reply = {"status": NOT_STORED, "text": f"{permit.step_id(name)} 1"}
             else:
-                reply = await self._commit(call, begin)
+                reply = await self._commit(call, begin, argument)
         if reply["status"] == EARLY:
             return None
         while _unless_lost(reply)["status"] in (PENDING, NOT_STORED):
             self._check_wanted(call.lost)
             if reply["status"] == PENDING:
-                reply = await self._ask_again(call, begin)
+                reply = await self._ask_again(call, begin, argument)
                 continue
             session.tries.add(own := Try(session, name, body_of(reply)))
             try:
@@ -444,7 +449,7 @@ class Attempt:
                 await self._close(own)
             if failure is not None:
                 return failure
-            reply = await self._commit(call, begin, is_repeated=True)
+            reply = await self._commit(call, begin, argument, is_repeated=True)
         if reply["status"] == FAILED:
             with self._or_abort(), session.reading():
                 return load_error(body_of(reply))
@@ -538,7 +543,7 @@ class Attempt:
             if self._shares_transaction() and (session.is_in_transaction or session.has_callbacks):
                 await self._send(session, session.end("rollback"))
 
-    async def _ask_again(self, call: Operation, path: str) -> Reply:
+    async def _ask_again(self, call: Operation, path: str, body: bytes) -> Reply:
         """Asks for the retry of a step, once that may be due."""
         name, lost = call.name, call.lost
         try:
@@ -547,7 +552,7 @@ class Attempt:
                 with self._branches.pending():
                     await beside(self._watching.acquire(name, unless=lambda: name in self._due.names or self._is_abandoned(lost)))
             await self._idle(name, lost=lost)
-            return await self._commit(call, path, is_repeated=True)
+            return await self._commit(call, path, body, is_repeated=True)
         finally:
             self._watching.release(name)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from . import _running
 from ._connections import Request
-from ._wire import FunkError, Pause, Steps, exchange, is_expired, query
+from ._wire import FunkError, Pause, Steps, exchange, is_expired
 
 if TYPE_CHECKING:
     from ._session import Session
@@ -25,8 +25,8 @@ class CallError(FunkError):
 
 
 class OutgoingCall:
-    def __init__(self, kind: str, key: str, body: bytes, idempotency_key: str | None) -> None:
-        self._path = "/call" + query({"key": key, "kind": kind})
+    def __init__(self, path: str, body: bytes, idempotency_key: str | None) -> None:
+        self._path = path
         self._body = body
         self._has_own_key = bool(idempotency_key)
         self._headers = {"idempotency-key": idempotency_key or str(uuid.uuid4()), **_running.trace_headers()}

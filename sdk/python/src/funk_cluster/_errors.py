@@ -44,7 +44,11 @@ class Unstorable(GiveUp):
 
 
 class JobFailed(Exception):
-    """The awaited job has failed for good, or was aborted. The exception's text is the reason."""
+    """The awaited job has failed for good, or was aborted. A run also raises it if it was cancelled, or does not exist. The exception's text is the reason."""
+
+
+class ChildFailed(JobFailed, GiveUp):
+    """A child does not run again, so its parent fails for good unless it catches this."""
 
 
 class StepTimeout(TimeoutError):

@@ -15,6 +15,7 @@ from ._errors import JobFailed
 from ._keys import Key
 from ._kind import F, Kind
 from ._outcomes import ask_outcome, result_of
+from ._runs import ABSENT, ChildOptions, child_of, result_of_child
 from ._schema import Migrate
 from ._session import Session
 from ._steps import Options, Step, StepOptions
@@ -70,13 +71,19 @@ def _must_be_awaited(method: F) -> F:
 
 
 class BaseJob(BaseEntity[V]):
-    def __init__(self, session: Session, name: str, attempt: Attempt | None = None, version: int = 1) -> None:
+    def __init__(self, session: Session, name: str, attempt: Attempt | None = None, version: int = 1, argument: Callable[[], Any] = type(None)) -> None:
         super().__init__(session)
+        self._argument = argument
         self.name = name
         """The name of this job, with its suffix. In `on_job_failed` it names the job that has failed."""
         self.version = version
         """The version of `Kind.job` under which this job began. Branch on it to let older jobs finish their old path."""
         self._attempt = attempt or Attempt(session)
+
+    @property
+    def argument(self) -> Any:
+        """The argument of a run, for `on_job_failed`. None for any other job."""
+        return self._argument()
 
     @property
     def try_number(self) -> int:
@@ -95,8 +102,9 @@ class BaseJob(BaseEntity[V]):
     def set_result(self, value: object) -> None:
         """Sets what those who wait for the job get once it has ended. It stays until the job is started again.
 
-        It is a buffered write, so it is not awaited. What the job's handler returns is ignored.
+        It is a buffered write, so it is not awaited. It overrides what the job's handler returns.
         """
+        self._attempt.has_result = True
         self._session.write("PUT", "/result", self._attempt.encode(self.name, type(value), value))
 
     def _result(self, step: str, model: Any, migrate: Migrate | None) -> Steps[Any]:
@@ -120,6 +128,17 @@ class BaseJob(BaseEntity[V]):
         if "value" not in winner:
             winner["value"] = self._attempt.decode(models[winner["type"]].get(winner["name"], Any), body_of(winner))
         return Winner(winner["name"], winner["value"])
+
+    async def _run_child(self, name: str, kind: Kind, key: Key, job: str, argument: object, options: ChildOptions) -> Any:
+        child, model = child_of(kind, key, job, argument, options)
+
+        def take_result(_: str) -> Any:
+            return result_of_child(name, model, cast(Try, self._session).outcome)
+
+        async def take_in_loop(step_id: str) -> Any:
+            return take_result(step_id)
+
+        return await self._attempt.step(name, take_in_loop if isinstance(self, AsyncJob) else take_result, model, Options(child=child))
 
     async def _ask_outcome(self, kind: Kind, key: Key, job: str) -> bytes:
         outcome = await beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
@@ -225,6 +244,18 @@ class Job(BaseJob[V], Entity[V]):
         """
         return _complete(self._race(name, signals, events, steps or {}, timeout))
 
+    def run(self, name: str, kind: Kind, key: Key, job: str, argument: object = ABSENT, **options: Unpack[ChildOptions]) -> Any:
+        """A step that runs a job of any entity as a child, and returns its result. Several can run at once, and this job holds no task meanwhile.
+
+        The child starts once. If this job ends, is cancelled or fails for good first, the child is aborted, so that it compensates.
+        If the child fails for good or is cancelled, this raises `JobFailed`. Unless the job catches that, it fails for good too.
+
+        - After `timeout` the child is aborted. The step ends once the child has compensated.
+        - With `detach=True` the child may outlive this job.
+        - `attempts`, `backoff` and `max_backoff` are the child's policy. A child that is kept keeps this job waiting.
+        """
+        return _complete(self._run_child(name, kind, key, job, argument, options))
+
     def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
         """A step that waits for another job of any entity, and returns its result or raises `JobFailed`.
 
@@ -328,6 +359,14 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
         `Job.race` has the details.
         """
         return await self._race(name, signals, events, steps or {}, timeout)
+
+    @_must_be_awaited
+    async def run(self, name: str, kind: Kind, key: Key, job: str, argument: object = ABSENT, **options: Unpack[ChildOptions]) -> Any:
+        """A step that runs a job of any entity as a child, and returns its result or raises `JobFailed`.
+
+        `Job.run` has the details.
+        """
+        return await self._run_child(name, kind, key, job, argument, options)
 
     @_must_be_awaited
     async def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, Unpack, overload
 
-from . import _messages, _running, _wire
+from . import _messages, _running, _runs, _wire
 from ._calls import OutgoingCall
 from ._changes import ChangePage, Reader, readers_of
 from ._keys import Convert, Key, key_text
@@ -14,10 +14,11 @@ from ._messages import Call
 from ._outcomes import await_result
 from ._query import Conditions, Derive, Index, Page, read_page
 from ._routes import Declaration, RouteOptions
+from ._runs import ABSENT, RunOptions
 from ._schema import MAX_VERSION, Migrate, Revert, Schema
 from ._tasks import start_thread
 from ._times import Duration, repetition, set_schedule
-from ._typing import A, CallDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply, signature_of
+from ._typing import A, CallDecorator, JobDecorator, M, MessageDecorator, NameDecorator, R, RejectionDecorator, V_co, ViewDecorator, WithReply, signature_of
 from ._wire import FunkError, Steps, T, named, new_name, query
 
 if TYPE_CHECKING:
@@ -122,8 +123,11 @@ class Kind(Generic[V_co]):
         """Registers `handler(entity)` for the timers `NAME` and `NAME:ANYTHING`. A second parameter gets what follows the colon."""
         return self._registrar("timer", _plain(name))
 
-    def job(self, name: str, *, version: int = 1, mark_steps: bool = True) -> "NameDecorator[AsyncJob[V_co], Job[V_co]]":
+    def job(self, name: str, *, version: int = 1, mark_steps: bool = True) -> "JobDecorator[AsyncJob[V_co], Job[V_co]]":
         """Registers `handler(job)` for the jobs `NAME` and `NAME:ANYTHING`. It gets an `AsyncJob` or a `Job`, which has steps and waits.
+
+        A second parameter gets the argument of a `run`, or else what follows the colon. The return value is the job's result.
+        The annotations of both are their models.
 
         The handler runs until it succeeds, and is cancelled when the job is, moves, or the program shuts down.
 
@@ -191,8 +195,39 @@ class Kind(Generic[V_co]):
         self._handler("timer", timer)
         start_thread(set_schedule, timer, query({"kind": self.name, "key": self._key(key), "timer": timer, **repetition(every, cron, zone)}))
 
+    async def run(self, key: Key, job: str, argument: object = ABSENT, *, timeout: Duration = 20, **options: Unpack[RunOptions]) -> Any:
+        """Starts a run of a job with this argument, and returns its result. Each call has a run of its own, but a retried request gets the same one.
+
+        Raises `JobFailed` if the run fails for good or is cancelled. After `timeout` it raises `TimeoutError`, and the run goes on.
+        In a job use `Job.run`.
+        """
+        return await _wire.arun(_runs.run(self, key, job, argument, timeout, **options))
+
+    def run_sync(self, key: Key, job: str, argument: object = ABSENT, *, timeout: Duration = 20, **options: Unpack[RunOptions]) -> Any:
+        """Starts a run, and blocks the thread until its result. See `run`."""
+        _wire.check_may_block()
+        return _wire.run(_runs.run(self, key, job, argument, timeout, **options))
+
+    async def start(self, key: Key, job: str, argument: object = ABSENT, **options: Unpack[RunOptions]) -> str:
+        """Starts a `run` without waiting for its end. Returns its id, which is the name of its job."""
+        return await _wire.arun(_runs.start(self, key, job, argument, **options))
+
+    def start_sync(self, key: Key, job: str, argument: object = ABSENT, **options: Unpack[RunOptions]) -> str:
+        """Blocks the thread until a run has started. See `start`."""
+        _wire.check_may_block()
+        return _wire.run(_runs.start(self, key, job, argument, **options))
+
+    async def run_result(self, key: Key, run: str, *, timeout: Duration = 20) -> Any:
+        """Waits for the run with this id, as `run` does. Its outcome stays for a day."""
+        return await _wire.arun(_runs.run_result(self, key, run, timeout))
+
+    def run_result_sync(self, key: Key, run: str, *, timeout: Duration = 20) -> Any:
+        """Blocks the thread until a run has ended, and returns its result. See `run_result`."""
+        _wire.check_may_block()
+        return _wire.run(_runs.run_result(self, key, run, timeout))
+
     async def job_result(self, key: Key, job: str, model: Any = Any, *, timeout: Duration = 20) -> Any:
-        """Waits for the end of a job, and returns what it has given to `set_result`. Raises `JobFailed`, or `TimeoutError` while it runs.
+        """Waits for the end of a job, and returns its result. Raises `JobFailed`, or `TimeoutError` while it runs.
 
         Returns None if the job has set no result, was cancelled, or was never started. Commit the transaction that starts it first.
         """
@@ -204,10 +239,13 @@ class Kind(Generic[V_co]):
         return _wire.run(self._job_result(key, job, model, timeout))
 
     def _job_result(self, key: Key, job: str, model: Any, timeout: Duration) -> Steps[Any]:
+        self._check_unlocked(key)
+        return _running.from_here(lambda url: await_result(url, self.name, self._key(key), job, model, timeout))
+
+    def _check_unlocked(self, key: Key) -> None:
         text = self._key(key)
         if any(own.current.is_in_transaction and (own.kind_name, own.key) == (self.name, text) for own in _running.open_sessions()):
             raise FunkError(500, "the job cannot run while this transaction is open; commit() first")
-        return _running.from_here(lambda url: await_result(url, self.name, text, job, model, timeout))
 
     def index(self, name: str, terms: Derive[V_co], *, version: int = 1) -> Index:
         """Declares an index: `by_status = orders.index("status", lambda order: [order.status])`.
@@ -296,7 +334,8 @@ class Kind(Generic[V_co]):
     def _call(self, caller: "Session | None", key: Key, message: object, reply: Any, idempotency_key: str | None) -> Steps[Any]:
         body = self._pack(message)
         read = _messages.reply_reader(type(message), reply, self._handler("message", _messages.schema_of(type(message)).name))
-        return read((yield from OutgoingCall(self.name, self._key(key), body, idempotency_key).send(caller)))
+        path = "/call" + query({"key": self._key(key), "kind": self.name})
+        return read((yield from OutgoingCall(path, body, idempotency_key).send(caller)))
 
     def _key(self, key: Key) -> str:
         return key_text(key, self._convert_key)

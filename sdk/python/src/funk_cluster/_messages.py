@@ -82,7 +82,7 @@ def _check_distinct(model: Any) -> None:
         _check_distinct(argument)
 
 
-def _resolved(annotation: Any, module: str) -> Any:
+def resolved(annotation: Any, module: str) -> Any:
     """Replaces the names in quotes by their classes."""
     names = getattr(sys.modules.get(module), "__dict__", {})
     return get_type_hints(SimpleNamespace(__annotations__={"reply": annotation}), names, include_extras=True)["reply"]
@@ -94,11 +94,11 @@ def declared_reply(model: Any) -> Any:
     for ancestor in model.__mro__:
         for base in vars(ancestor).get("__orig_bases__", ()):
             if get_origin(base) is Call and not isinstance(reply := get_args(base)[0], TypeVar):
-                return _resolved(reply, ancestor.__module__)
+                return resolved(reply, ancestor.__module__)
     return None
 
 
-def _json(model: Any, value: object) -> bytes:
+def stable_json(model: Any, value: object) -> bytes:
     # The idempotency key of a call depends on its bytes.
     return to_json(sort_sets(value, json.loads(Codec().encode(model, value, is_strict=True))))
 
@@ -109,7 +109,7 @@ def pack(value: object) -> bytes:
         version, data = schema.downgrade(model, bytes(value), is_json=False)
         content = b'"%b","encoding":"base64"' % base64.b64encode(data)
     else:
-        version, content = schema.downgrade(model, _json(model, value))
+        version, content = schema.downgrade(model, stable_json(model, value))
     return b'{"type":%b,"version":%d,"data":%b}' % (to_json(schema.name), version, content)
 
 
@@ -117,7 +117,7 @@ def pack_reply(value: object, declared: Any) -> bytes:
     """Fails if the caller could not read the value as the `declared` reply, so that the handler commits nothing."""
     if isinstance(value, list | tuple | set | frozenset | dict):
         # A container does not know the types of its elements.
-        body = b'{"data":%b}' % to_json(value) if declared in (None, Any) else b'{"data":%b}' % _json(declared, value)
+        body = b'{"data":%b}' % to_json(value) if declared in (None, Any) else b'{"data":%b}' % stable_json(declared, value)
     else:
         body = b"" if value is None else pack(value)
     if declared is not None:
@@ -133,7 +133,7 @@ def reply_reader(model: Any, wanted: Any, handler: Callable[..., Any]) -> Callab
     def read_as_annotated(body: bytes) -> Any:
         try:
             annotation = (signature := signature_of(handler)).return_annotation
-            return _read_reply(_resolved(Any if annotation is signature.empty else annotation, handler.__module__), body)
+            return _read_reply(resolved(Any if annotation is signature.empty else annotation, handler.__module__), body)
         except Exception as error:
             # The call has taken effect, and its caller may not need the reply.
             logger.warning("the reply to %s stays plain JSON (%s); derive that class from Call[Reply]", model.__name__, type(error).__name__)

@@ -10,17 +10,21 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._attempt import Attempt
+from pydantic import ValidationError
+
+from ._attempt import MAX_RESULT_BYTES, Attempt
 from ._caller import caller_of
+from ._codec import Codec, load
 from ._endpoints import endpoints_of
 from ._entity import AsyncEntity, Entity
-from ._errors import describe
+from ._errors import GiveUp, describe
 from ._job import AsyncJob, Job
 from ._kind import Handler, Kind
 from ._messages import Envelope, declared_reply, pack_reply
 from ._rejections import NOTICE, Rejected, is_final, open_notice, own_error
 from ._routes import routes_of
 from ._running import TRACE_HEADERS
+from ._runs import function_of
 from ._session import Session
 from ._steps import newer_version
 from ._tasks import in_thread, logger
@@ -105,7 +109,7 @@ async def _run(session: Session, header: Callable[[str], str], body: bytes) -> b
     if session.caller == "index":
         await session.arun(session.write_terms())
     elif session.caller == "job":
-        await _run_job(session, kind, header)
+        await _run_job(session, kind, header, body)
     elif session.caller == "timer":
         handler = kind._handler("timer", header("funk-timer"))
         await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, header("funk-timer")))
@@ -145,7 +149,7 @@ async def _run_message(session: Session, kind: Kind, envelope: Envelope) -> byte
     return pack_reply(result, declared_reply(kind._messages[envelope.type])) if session.caller == "call" else b""
 
 
-async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -> None:
+async def _run_job(session: Session, kind: Kind, header: Callable[[str], str], body: bytes) -> None:
     name, failure = header("funk-job"), unescape(header("funk-failure"))
     try:
         own = kind._handler("job", name)
@@ -161,9 +165,52 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str]) -
     attempt = _attempts[kind.name, session.key, name] = Attempt(session, version, marks_steps=marks_steps or bool(failure))
     if header("funk-replay"):
         await attempt.load_replay()
-    arguments = [failure] if failure else _suffix(handler, name)
-    job = session, name, attempt, first_version
-    await attempt.run(_invoke(handler, AsyncJob(*job), Job(*job), arguments), may_give_up=not failure)
+    is_run = bool(header("funk-run"))
+
+    def argument() -> Any:
+        with session.reading():
+            return load(function_of(own).argument, body) if is_run else None
+
+    async def call() -> None:
+        job = session, name, attempt, first_version, argument
+        if failure:
+            await _invoke(handler, AsyncJob(*job), Job(*job), [failure])
+            return
+        arguments = _argument(own, argument, has_begun=bool(header("funk-job-version"))) if is_run else _suffix(own, name)
+        result = await _invoke(own, AsyncJob(*job), Job(*job), arguments)
+        if not (attempt.has_result or attempt.error or session.is_waiting):
+            _store_result(session, attempt, name, own, result, is_run)
+
+    await attempt.run(call(), may_give_up=not failure)
+
+
+def _argument(handler: Handler, read: Callable[[], Any], has_begun: bool) -> list[Any]:
+    """A job that has begun could read its argument once, so it waits for a program that can."""
+    try:
+        return [read()] if _takes_suffix(handler) else []
+    except ValidationError as error:
+        if has_begun:
+            raise
+        reason = describe(error)
+    raise GiveUp(f"its argument cannot be read: {reason}")
+
+
+def _store_result(session: Session, attempt: Attempt, name: str, handler: Handler, result: object, is_run: bool) -> None:
+    if is_run:
+        # The proxy stores `null` by itself, unless a step has set a result. So None is only checked.
+        data = attempt.encode(name, function_of(handler).result, result)
+        if result is not None:
+            session.write("PUT", "/result", data)
+    elif result is not None:
+        # Nobody may be waiting for this result, so it must not end the job.
+        try:
+            data = Codec().encode(type(result), result, is_strict=True)
+            if len(data) > MAX_RESULT_BYTES:
+                raise ValueError(f"it has {len(data)} bytes")
+        except Exception as error:
+            logger.warning("what the job %s has returned is not stored as its result: %s", name, describe(error))
+        else:
+            session.write("PUT", "/result", data)
 
 
 async def _first_version(session: Session, stored: str, version: int) -> int:

@@ -39,6 +39,8 @@ class Options:
     retry: Retry | None = None
     migrate: Migrate | None = None
     limit: Limit | None = None
+    # The parameters and the argument of the child that the step runs.
+    child: tuple[Mapping[str, str | None], bytes] | None = None
     # The policy does not apply to these errors.
     unretried: tuple[type[Exception], ...] = ()
 

@@ -34,6 +34,8 @@ class Try(Session):
         self.headers = None
         self.job, self.name = job, name
         self.forks: Forks = Forks()
+        # A step that runs a child gets the child's outcome on a second line.
+        begun, _, self.outcome = begun.partition(b"\n")
         self.id, _, number = begun.decode().partition(" ")
         self.number = int(number or 1)
         self.has_ended = self.has_result = False

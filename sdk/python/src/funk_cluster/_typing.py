@@ -95,12 +95,21 @@ class RejectionDecorator(Protocol[Async_co, Sync_co, M_co]):
 
 
 class NameDecorator(Protocol[Async_co, Sync_co]):
-    """Registers the handler of a timer or a job, which may take the suffix of its name."""
+    """Registers the handler of a timer, which may take the suffix of its name."""
 
     @overload
     def __call__(self, handler: Callable[[Async_co], A] | Callable[[Async_co, str], A], /) -> Callable[..., A]: ...
     @overload
     def __call__(self, handler: Callable[[Sync_co], T] | Callable[[Sync_co, str], T], /) -> Callable[..., T]: ...
+
+
+class JobDecorator(Protocol[Async_co, Sync_co]):
+    """Registers the handler of a job, which may take an argument or the suffix of its name."""
+
+    @overload
+    def __call__(self, handler: Callable[[Async_co], A] | Callable[[Async_co, Any], A], /) -> Callable[..., A]: ...
+    @overload
+    def __call__(self, handler: Callable[[Sync_co], T] | Callable[[Sync_co, Any], T], /) -> Callable[..., T]: ...
 
 
 class ViewDecorator(Protocol[V]):

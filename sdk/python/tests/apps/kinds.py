@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import families
 import forks
 import limited
 import payments
@@ -68,7 +69,7 @@ notes = Kind("note")
 unregistered = Kind("unregistered")
 lists = Kind("list", Cart, version=2, migrate=from_v1)
 failed_pages: list[object] = []
-KINDS = [carts, stock, notes, lists, *forks.KINDS, *limited.KINDS, *payments.KINDS, *processes.KINDS, *replays.KINDS, *tries.KINDS]
+KINDS = [carts, stock, notes, lists, *families.KINDS, *forks.KINDS, *limited.KINDS, *payments.KINDS, *processes.KINDS, *replays.KINDS, *tries.KINDS]
 
 
 @unregistered.on(Note)

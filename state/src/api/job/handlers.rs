@@ -6,15 +6,19 @@ use std::sync::Arc;
 
 use funk::internal::lock;
 use funk::transport::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::errors::{ErrorTypes, Raised, address_of, causes, reason_to_give_up};
-use super::{Job, Run};
+use super::{Job, Run, VERSION};
 use crate::api::client::JOB_CAUSE;
+use crate::api::collections::to_json;
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::record::Failed;
+use crate::format::runs::function_of;
 use crate::shell::registry::RunJob;
 use crate::types::error::{Error, ErrorKind};
-use crate::types::retry::shortened;
+use crate::types::retry::{GiveUp, shortened};
 
 type Running = BoxFuture<'static, Result<(), BoxError>>;
 type Handler<T> = Box<dyn Fn(Job<T>) -> Running + Send + Sync>;
@@ -47,13 +51,14 @@ impl<T: EntityState> Jobs<T> {
     pub(in crate::api) fn erase(self, kind: String) -> Box<RunJob> {
         let error_types = Arc::new(self.error_types);
         Box::new(move |shell, request, attempt| {
+            let name = function_of(&attempt.name).unwrap_or(&attempt.name);
             // Rule W3: a later version of the program may know the job, and how to compensate for it.
-            let Some(own) = self.named.get(&attempt.name).or(self.others.as_ref()) else {
+            let Some(own) = self.named.get(name).or(self.others.as_ref()) else {
                 attempt.fails(Failed::Excusably);
                 let reason = "its kind has no `on_job` handler, and no `job` of its name";
                 return Box::pin(std::future::ready(Err(reason.to_owned())));
             };
-            let version = self.versions.get(&attempt.name).copied().unwrap_or(1);
+            let version = self.versions.get(name).copied().unwrap_or(1);
             if let Some(begun) = attempt.version.filter(|begun| *begun > version) {
                 attempt.fails(Failed::Excusably);
                 let reason = format!(
@@ -67,7 +72,7 @@ impl<T: EntityState> Jobs<T> {
                 None => Some(own),
                 Some(_) => self.failed.as_ref(),
             };
-            let marks_steps = !self.unmarked.contains(&attempt.name);
+            let marks_steps = !self.unmarked.contains(name);
             let run = Arc::new(Run {
                 shell,
                 request,
@@ -92,6 +97,34 @@ impl<T: EntityState> Jobs<T> {
                 None => Box::pin(std::future::ready(Ok(()))),
             };
             Box::pin(run.supervise(running))
+        })
+    }
+}
+
+/// Makes a job's handler of a function: it gets the argument, and its return value becomes the result.
+pub(in crate::api) fn of_function<T, A, R, F>(
+    handler: impl Fn(Job<T>, A) -> F + Send + Sync + 'static,
+) -> impl Fn(Job<T>) -> Running + Send + Sync + 'static
+where
+    T: EntityState,
+    A: DeserializeOwned,
+    R: Serialize + DeserializeOwned,
+    F: Future<Output = Result<R, BoxError>> + Send + 'static,
+{
+    move |job| {
+        let attempt = job.run.attempt.clone();
+        let running = job.argument().map(|argument| handler(job, argument));
+        Box::pin(async move {
+            // A job that has begun could read its argument once, so it waits for a program that can.
+            let running = running.map_err(|error| match attempt.version {
+                None => GiveUp::new(format!("its argument cannot be read: {error}")).into(),
+                Some(_) => BoxError::from(error),
+            })?;
+            let result = to_json(&running.await?, VERSION);
+            let result = result.map_err(|error| attempt.cannot_store(None, error))?;
+            attempt.check_result(&result)?;
+            _ = attempt.returned.set(result);
+            Ok(())
         })
     }
 }

@@ -1,6 +1,7 @@
 //! [`Job`]: one attempt of long work for an entity.
 
 mod branches;
+pub(crate) mod children;
 pub(crate) mod errors;
 pub(super) mod handlers;
 pub(crate) mod options;
@@ -51,6 +52,12 @@ const EARLY_INTERVAL: Duration = Duration::from_millis(100);
 
 fn decode<R: DeserializeOwned>(stored: &State) -> Result<R, Error> {
     from_json::<R, _>(stored, Versions::only(VERSION), json::decode_plain)
+}
+
+/// Reads the argument or the result of a run.
+pub(super) fn decode_bytes<R: DeserializeOwned>(data: Bytes) -> Result<R, Error> {
+    let version = VERSION;
+    decode(&State { version, data })
 }
 
 /// Whether the running code belongs to the action of a step.
@@ -182,6 +189,15 @@ impl<T: EntityState> Job<T> {
     #[track_caller]
     pub fn dependency<D: Clone + 'static>(&self) -> D {
         self.run.shell.kinds.dependency()
+    }
+
+    /// The argument of a [run](crate::JobFunction), for the [handler of its failure](crate::Kind::on_job_failed). Any other job has `null`.
+    ///
+    /// # Errors
+    ///
+    /// If it has another type.
+    pub fn argument<A: DeserializeOwned>(&self) -> Result<A, Error> {
+        decode_bytes(self.run.attempt.argument().unwrap_or("null".into()))
     }
 
     /// Reads the entity without its lock. Cancel safe.
@@ -424,6 +440,7 @@ impl Run {
             caller: if is_in_step() { Caller::Try } else { caller },
             race,
             seen: Some(lock(&self.turns).seen()),
+            child: None,
         }
     }
 

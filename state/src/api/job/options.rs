@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::api::kind::BoxError;
 use crate::engine::jobs::tries::Plan;
 use crate::format::json::Migrate;
+use crate::shell::transaction::steps::children::ChildCall;
 use crate::types::retry::{Retry, RetryPolicy};
 use crate::types::step_limit::Limit;
 
@@ -31,6 +32,7 @@ pub struct StepOptions<'a> {
     policy: Option<RetryPolicy>,
     pub(super) timeout: Option<Duration>,
     pub(super) limit: Option<Box<Limit>>,
+    pub(super) child: Option<Box<ChildCall>>,
     retry: Option<Box<Decide<'a>>>,
     pub(super) migrate: Option<Box<Migrate<'a>>>,
 }

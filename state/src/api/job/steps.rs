@@ -341,9 +341,12 @@ impl Run {
         E: Into<BoxError>,
         F: Future<Output = Result<R, E>>,
     {
-        let origin = self.origin(Caller::Job, race);
         let has_options = options.is_some();
         let options = options.unwrap_or_default();
+        let origin = Origin {
+            child: options.child.as_deref(),
+            ..self.origin(Caller::Job, race)
+        };
         let decode =
             |stored| self.decode_result(&stored, options.migrate.as_deref(), json::decode_entry);
         if let Some(stored) = self.replayed_step(name).await {

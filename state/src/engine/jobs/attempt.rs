@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::children::Children;
 use super::errors::{Errors, MAX_UNSTORED_PER_STEP, Yielded};
 use super::order::Order;
 use super::places::Places;
@@ -65,6 +66,7 @@ pub(crate) struct AttemptState {
     /// The latest race that a step has decided, and that step.
     winner: Option<(String, String)>,
     pub(crate) places: Places,
+    pub(crate) children: Children,
     pub(crate) tracker: Tracker,
     /// The steps and waits that have yielded their result.
     used: BTreeSet<String>,
@@ -217,6 +219,28 @@ impl AttemptState {
             ..Begun::default()
         };
         self.defer_step(step, never);
+    }
+
+    /// The step waits for the end of its child.
+    pub(crate) fn await_child(&mut self, step: &str) {
+        self.children.note_awaited(step);
+        self.queue_step(step);
+    }
+
+    /// A step that was cut off, or has lost its race, no longer waits.
+    pub(crate) fn awaits_child(&self, step: &str) -> bool {
+        self.children.awaited().contains(step) && self.backoffs.contains_key(step)
+    }
+
+    pub(crate) fn awaits_children(&self) -> bool {
+        (self.children.awaited().iter()).any(|step| self.backoffs.contains_key(step))
+    }
+
+    /// The step's child has ended, so it should ask again.
+    pub(crate) fn wake_child(&mut self, step: &str) {
+        if let Some(pending) = self.backoffs.get_mut(step) {
+            pending.due_ms = 0;
+        }
     }
 
     /// The step's ticket has been admitted, so it should ask again.

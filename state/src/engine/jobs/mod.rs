@@ -17,6 +17,7 @@
 pub(crate) mod admission;
 pub(crate) mod attempt;
 mod branches;
+pub(crate) mod children;
 pub(crate) mod errors;
 pub(crate) mod lifecycle;
 pub(crate) mod order;

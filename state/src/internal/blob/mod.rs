@@ -21,6 +21,7 @@ use http::Response;
 
 use crate::api::collections::Readable;
 use crate::api::entities::Entities;
+pub use crate::api::runs::{RunRequest, held_by_caller};
 pub use crate::engine::jobs::attempt::Due;
 pub use crate::engine::jobs::position::{Effects, Verdict};
 pub use crate::engine::jobs::record::Failed;
@@ -29,6 +30,7 @@ pub use crate::format::json::merge::{Conflict, merge};
 use crate::format::record::{
     ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
 };
+pub use crate::format::runs::RunOutcome;
 pub use crate::format::steps::{IfUnread, Source, StoredError};
 pub use crate::http::body_hash::BodyHash;
 pub use crate::http::fingerprint::{await_fingerprint, hash_body};
@@ -44,6 +46,7 @@ pub use crate::shell::registry::{Background, Pace};
 use crate::shell::transaction::access::{self, Reader};
 pub use crate::shell::transaction::attempt::{Attempt, digest};
 pub use crate::shell::transaction::changes::JobChange;
+pub use crate::shell::transaction::steps::children::ChildCall;
 pub use crate::shell::transaction::steps::origin::{Caller, InTurn, Origin};
 pub use crate::shell::transaction::steps::replay::Outcomes;
 pub use crate::shell::transaction::steps::results::Step;
@@ -52,10 +55,11 @@ pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
 pub use crate::wire::causes::{Cause, DerivedCall, Provenance};
+pub use crate::wire::runs::Invocation;
 pub use admission::{Admission, Admitted, IdempotencyKey};
 pub use handlers::{OnJob, OnMessage, OnTimer, RejectedBy, Unhandled};
 pub use locked::Blob;
-pub use steps::{bounds, checked_limit, job_outcome};
+pub use steps::{bounds, checked_limit, job_outcome, run};
 pub use tail::{LogCursor, LogPage};
 pub use terms::OnIndex;
 

@@ -55,6 +55,14 @@ pub async fn job_outcome(
         .try_map(|result| Ok(result.data))
 }
 
+/// Starts a run unless it exists, and waits for its end. Returns the name of its job, and its outcome.
+pub async fn run(
+    client: &EntityClient,
+    request: super::RunRequest,
+) -> Result<(String, JobOutcome<Bytes>), Error> {
+    client.start_and_await(request).await
+}
+
 /// The program may learn the outcome of a step or a wait once the transaction is committed.
 impl Blob {
     fn steps(&mut self) -> Steps<'_> {
@@ -200,6 +208,15 @@ impl Blob {
             self.steps().note_handled(job)?;
         }
         self.steps().finish_job(job).await
+    }
+
+    /// Call it in place of [`finish_job`](Self::finish_job) if this transaction has ended the job. A run that deletes its entity at its end has succeeded.
+    pub async fn finish_ended_job(&mut self, job: &Attempt) -> Result<(), Error> {
+        let mut steps = self.steps();
+        match steps.writer.changes.edits.deletes_entity && job.failure.is_none() {
+            true => steps.store_returned(job).await,
+            false => Ok(()),
+        }
     }
 
     /// Has the job kept when the handler of its failure ends.

@@ -1,7 +1,7 @@
 //! What the store and the cluster support, and how the stores differ.
 
 use super::Gateway;
-use crate::types::error::Error;
+use crate::types::error::{Error, ErrorKind};
 
 impl Gateway {
     /// Whether reads go to a copy on this node. They are then cheap and need no quorum, but may lag behind other nodes' commits.
@@ -60,5 +60,14 @@ impl Gateway {
     /// Whether the store can list failed jobs and unread signals (rules W14 and W15).
     pub(crate) fn keeps_jobs(&self) -> bool {
         self.store.has_indexes()
+    }
+
+    /// A node of the last release would run such a job without its argument, and not report its end.
+    pub(crate) fn check_runs(&self) -> Result<(), Error> {
+        let reason = "runs and children are available once all nodes have been upgraded";
+        match self.is_upgraded() {
+            true => self.check_rows(),
+            false => Err(Error::new(ErrorKind::Unavailable, reason)),
+        }
     }
 }

@@ -62,7 +62,8 @@ impl Inspector {
                 let jobs: Vec<_> = try_join_all(jobs).await?.into_iter().flatten().collect();
                 let tickets = Vec::from_iter(jobs.iter().map(|job| &job.tickets));
                 let revisions = Vec::from_iter(jobs.iter().map(|job| job.revision));
-                Ok(encode(&(&jobs, rest, tickets, revisions)))
+                let relatives = Vec::from_iter(jobs.iter().map(|job| &job.relatives));
+                Ok(encode(&(&jobs, rest, tickets, revisions, relatives)))
             }
             Inspect::Retry(kind) => {
                 self.unblock(owned, &RecordKey::checked(&kind, key)?, None)

@@ -94,6 +94,7 @@ impl Inspector {
             tickets: Vec::new(),
             // It stays if the entity cannot be read. A repair then fails with that error.
             revision: Some(0),
+            relatives: Default::default(),
         };
         let named = async {
             let content = self.records.snapshot(owned, &entity).await?;
@@ -104,6 +105,7 @@ impl Inspector {
             report.name = name.clone();
             let tickets = content.head().tickets_of(name);
             report.tickets = Vec::from_iter(tickets.map(|(step, own)| (step.clone(), own.clone())));
+            report.relatives = reader.relatives(name).await?;
             report.wait = content.head().waits.get(name).cloned();
             let is_waiting = report.wait.is_some();
             if let Some(wait) = &mut report.wait {
@@ -114,7 +116,9 @@ impl Inspector {
                         wait.name = Vec::from_iter(sources.iter().map(Source::name)).join(" or ");
                     }
                     // Only steps are pending, so this is no sleep.
-                    None if !report.tickets.is_empty() => report.wait = None,
+                    None if !report.tickets.is_empty() || report.relatives.open > 0 => {
+                        report.wait = None
+                    }
                     _ => {}
                 }
             }

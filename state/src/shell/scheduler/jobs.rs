@@ -280,6 +280,8 @@ impl Run<'_> {
             number: job.attempt(),
             failure,
             version,
+            run: reader.run(name).await?,
+            returned: Default::default(),
             node: self.scheduler.node.clone(),
             id: self.id,
             had_tickets: content.head().tickets_of(name).next().is_some(),
@@ -342,7 +344,9 @@ impl Run<'_> {
         let mut record = self.read()?;
         let is_suspended = attempt.is_suspended();
         let retry = attempt.read(|state| state.first_retry());
-        let has_wait = attempt.read(|state| state.wait().is_some() || state.places.has_waiting());
+        let has_wait = attempt.read(|state| {
+            state.wait().is_some() || state.places.has_waiting() || state.awaits_children()
+        });
         // A step that fails keeps the job's record, where operators and the survey see it.
         if let Some((step, begun)) = retry
             && is_suspended

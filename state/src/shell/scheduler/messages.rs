@@ -17,6 +17,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, last_number};
 use crate::format::record::RecordKey;
 use crate::format::rejected::{NOTICE, Notice, type_of};
+use crate::format::runs::RUN_MESSAGE;
 use crate::format::steps::UNREAD_MESSAGE;
 use crate::shell::execution::{Request, Returned};
 use crate::shell::node::counters::Count;
@@ -205,6 +206,9 @@ impl Scheduler {
         row: &[u8],
     ) -> Result<(), Error> {
         let message = StoredMessage::decode(row)?;
+        if message.name == RUN_MESSAGE {
+            return Box::pin(self.handle_for_run(owned, entity, &duty, &message)).await;
+        }
         let (kind, key) = entity
             .as_entity()
             .ok_or_else(|| Error::invalid("its key is corrupt"))?;

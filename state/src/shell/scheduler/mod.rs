@@ -5,6 +5,7 @@ mod jobs;
 mod messages;
 mod receipts;
 pub(super) mod running;
+mod runs;
 mod timer_errors;
 mod timers;
 

@@ -35,7 +35,7 @@ impl Scheduler {
         .ok()
     }
 
-    async fn ask_caller(&self, work: Option<Work>) -> Option<bool> {
+    pub(super) async fn ask_caller(&self, work: Option<Work>) -> Option<bool> {
         let work = work?;
         let request = Request::key(work.entity.routing_key()?, Call::CanRun(work).encode());
         let request = request.service(SERVICE).idempotent().deadline(TIMEOUT);

@@ -1,6 +1,7 @@
 //! The calls that an owner gets for its entities, and the hooks by which it gains and loses shards.
 
 pub(crate) mod publishing;
+mod runs;
 mod schedules;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -291,6 +292,9 @@ impl Server {
             Call::CanRun(work) => Ok(encode(
                 &Box::pin(self.scheduler.can_run(owned, &work)).await?,
             )),
+            Call::StartRun(start) => Box::pin(self.start_run(owned, &call.key, *start))
+                .await
+                .map(|()| Bytes::new()),
             Call::Top => {
                 let node = &self.shell.node;
                 Ok(encode(&NodeTop {

@@ -1,6 +1,6 @@
 //! [`Attempt`]: shares the [state](AttemptState) of a running job between its branches and its owner.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -17,12 +17,13 @@ use crate::engine::jobs::attempt::Due;
 use crate::engine::jobs::position::{Effects, Found, Halt, Tracker, Verdict};
 use crate::engine::jobs::record::Failed;
 use crate::format::record::State;
+use crate::format::runs::{Run, RunOutcome};
 use crate::format::steps::{order_item, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
-use crate::types::limits::MAX_NAME_BYTES;
+use crate::types::limits::{MAX_NAME_BYTES, MAX_RUN_VALUE_BYTES};
 use crate::types::step_limit::Limit;
 use crate::wire::causes::Cause;
 use crate::wire::encode;
@@ -43,6 +44,10 @@ pub struct Attempt {
     pub failure: Option<String>,
     /// The version of the code under which the job began. `None` if it has stored nothing yet.
     pub version: Option<u32>,
+    /// Its argument and its parent, if the job is a run.
+    pub(crate) run: Option<Run>,
+    /// What the handler has returned. The commit that ends the job stores it.
+    pub(crate) returned: OnceLock<State>,
     /// The job's id when the attempt began.
     pub(crate) id: JobId,
     /// Whether the job had tickets then.
@@ -68,6 +73,27 @@ impl Attempt {
         self.state
             .send_modify(|state| result = Some(transition(state)));
         result.expect("the transition has run")
+    }
+
+    /// `None` unless the job is a run.
+    pub fn argument(&self) -> Option<Bytes> {
+        Some(self.run.as_ref()?.argument.clone())
+    }
+
+    /// How the child of a step has ended, once a try of that step has begun.
+    pub fn child_outcome(&self, step: &str) -> Option<RunOutcome> {
+        self.read(|state| state.children.outcome(step))
+    }
+
+    /// Fails the job for good if it cannot have this result.
+    pub(crate) fn check_result(&self, result: &State) -> Result<(), Error> {
+        let checked = match self.run {
+            Some(_) => {
+                Error::check_size("its size in bytes", result.data.len(), MAX_RUN_VALUE_BYTES)
+            }
+            None => super::access::check_row(result),
+        };
+        checked.map_err(|error| self.cannot_store(None, error))
     }
 
     /// Returns once the time has come that `due_ms` reads from the state. Cancel safe.

@@ -112,7 +112,8 @@ impl Draft {
     pub(crate) fn delete(&mut self) {
         let head = std::mem::take(&mut self.content).head;
         if !self.changes.edits.deletes_entity {
-            self.changes.deleted_head = head.filter(|head| !head.jobs.is_empty());
+            self.changes.deleted_head =
+                head.filter(|head| !head.jobs.is_empty() || !head.kept.is_empty());
         }
         self.changes.queued_jobs.clear();
         self.changes.edits.discard(..);
@@ -178,7 +179,10 @@ impl Draft {
             ));
         }
         self.changes.check()?;
-        self.warn_of_compensations(records).await;
+        if self.changes.deleted_head.is_some() {
+            self.warn_of_compensations(records).await;
+            Box::pin(self.steps(records).end_deleted_runs()).await?;
+        }
         let edits = &self.changes.edits;
         // A mere deletion needs no store with rows.
         if !edits.is_empty() || self.content.head().needs_rows() {

@@ -23,6 +23,7 @@ mod rejections;
 mod repairs;
 mod replay;
 mod rollouts;
+mod runs;
 mod space;
 mod steps;
 mod subscriptions;

@@ -43,6 +43,7 @@ export function timing(job) {
   const queued = queuedStep(job);
   if (queued) return [failures, 'queued ', queued.key && ['under the key ', name(queued.key), ' '], when(queued.since_ms)];
   if (job.running) return [failures, 'runs now'];
+  if (job.open_children > 0 && job.failures === 0 && !job.signal && !job.sleep) return `waits for ${job.open_children === 1 ? 'a child' : `${job.open_children} children`}`;
   if (job.signal && isNever(job.due_ms)) return [failures, 'no deadline'];
   if (job.failures === 0 && (job.signal || job.sleep)) return [job.signal ? 'times out ' : 'wakes ', when(job.due_ms)];
   return [failures, job.due_ms > Date.now() ? ['next try ', when(job.due_ms)] : 'is due'];

@@ -8,6 +8,8 @@
 //! | [`orders`] | starts, ends and aborts jobs, by the table of states |
 //! | [`kept`] | keeps failed jobs, and resumes them |
 //! | [`outcomes`] | the results and failures of jobs |
+//! | [`runs`] | starts and ends the jobs that have an argument |
+//! | [`children`] | starts the children of a job, takes their ends, and aborts them |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`order`] | the order in which a job gets its outcomes |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
@@ -20,6 +22,7 @@
 //! | [`waits`] | waits, sleeps and races |
 
 mod arrivals;
+pub(crate) mod children;
 mod error_rows;
 mod errors;
 mod kept;
@@ -33,6 +36,7 @@ pub(crate) mod permits;
 pub(crate) mod position;
 pub(crate) mod replay;
 pub(crate) mod results;
+mod runs;
 pub(crate) mod signals;
 mod tickets;
 mod unread;

@@ -93,7 +93,7 @@ impl Steps<'_> {
             }
             match self.has_stored(&job).await? {
                 true => self.compensate(&job, EXPIRED_REASON).await?,
-                false => self.end_job(&job).await?,
+                false => self.carry_out(&job, Action::End, None).await?,
             }
         }
         Ok(())
@@ -103,6 +103,9 @@ impl Steps<'_> {
     pub(crate) async fn finish_job(&mut self, attempt: &Attempt) -> Result<(), Error> {
         let (job, has_failed) = (&attempt.name, attempt.failure.is_some());
         let phase = self.phase_of_present(job, has_failed).await?;
+        if !has_failed {
+            self.store_returned(attempt).await?;
+        }
         self.end_own(job, phase, false).await
     }
 
@@ -140,7 +143,10 @@ impl Steps<'_> {
                     "the job {job:?} has failed for good and is kept; resume it with resume_job, or discard its steps with cancel_job before you start it"
                 )));
             }
-            Action::End => self.end_job(job).await?,
+            Action::End => {
+                self.end_job(job).await?;
+                Box::pin(self.end_run(job)).await?;
+            }
             Action::Replace => {
                 self.end_job(job).await?;
                 self.writer.begin_job(job, policy);
@@ -161,6 +167,7 @@ impl Steps<'_> {
                     let restart = None;
                     self.put_mailbox(job, &Mailbox { restart, ..mailbox })?;
                 }
+                Box::pin(self.abort_children(job, true)).await?;
                 self.writer.remove_job(job);
                 self.writer.begin_job(job, policy);
             }
@@ -204,6 +211,7 @@ impl Steps<'_> {
             self.writer.remove_shared(&result_row(job));
             self.drop_successor(job).await?;
         }
+        Box::pin(self.abort_children(job, true)).await?;
         self.writer.remove_job(job);
         self.writer.discard_kept(job);
         Ok(())
@@ -242,6 +250,7 @@ impl Steps<'_> {
         self.keep_outcome(job, &failure_row(job), reason.clone())
             .await?;
         self.put(job, FAILURE, reason)?;
+        Box::pin(self.abort_children(job, false)).await?;
         self.writer.remove_tickets(job);
         self.writer.renew_job(job, None);
         if mutated(Mutant::FailureUnreported) {

@@ -1,5 +1,6 @@
 //! Where a program calls a step or a wait, and in which turn it gets the outcome.
 
+use super::children::ChildCall;
 use crate::engine::jobs::attempt::Receiver;
 
 /// Who begins a step.
@@ -26,6 +27,8 @@ pub struct Origin<'a> {
     pub race: Option<&'a str>,
     /// The calling code may know the outcomes of so many turns (rule W6). `None` if the program does not say.
     pub seen: Option<u32>,
+    /// The child that the step runs (rule W35).
+    pub child: Option<&'a ChildCall>,
 }
 
 impl Origin<'_> {

@@ -2,8 +2,9 @@
 
 use super::{Steps, json, parse};
 use crate::format::record::State;
+use crate::format::runs::function_of;
 use crate::format::steps::{ENDED, SHARED_MAP, failure_row, result_row};
-use crate::shell::transaction::access::{Reader, check_row};
+use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::limits::MAX_JOB_OUTCOMES;
@@ -32,7 +33,7 @@ impl Steps<'_> {
         result: State,
     ) -> Result<(), Error> {
         let job = &attempt.name;
-        check_row(&result).map_err(|error| attempt.cannot_store(None, error))?;
+        attempt.check_result(&result)?;
         self.keep_outcome(job, &result_row(job), result).await
     }
 
@@ -42,6 +43,10 @@ impl Steps<'_> {
         item: &str,
         value: State,
     ) -> Result<(), Error> {
+        // The outcome of a run stays for a time, however many others end (rule W34).
+        if function_of(job).is_some() {
+            return self.put_shared(item, Some(value));
+        }
         let ended = self.view().one_row(SHARED_MAP, ENDED).await?;
         let mut ended: Vec<String> = ended.and_then(|row| parse(row).ok()).unwrap_or_default();
         ended.retain(|name| name != job);

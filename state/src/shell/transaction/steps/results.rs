@@ -27,7 +27,7 @@ pub enum Step<T> {
     New(String, u32),
     /// It has failed before, and the job has gone on.
     Failed(StoredError),
-    /// It waits for its retry, or for its limit.
+    /// It waits for its retry, its limit or its child.
     Pending,
     /// It has lost its race, and must not run.
     Lost,
@@ -81,6 +81,9 @@ impl Steps<'_> {
             attempt.update(|state| state.defer_step(name, backoff));
             return Ok((Step::Pending, None));
         }
+        if let Some(child) = origin.child {
+            self.check_child(attempt, name, child, caller)?;
+        }
         match limit {
             None => self.remove_ticket(attempt, name),
             Some(limit) => {
@@ -106,6 +109,12 @@ impl Steps<'_> {
             seed = encode(&(seed, attempt.number));
         }
         let id = self.id_of_step(attempt, seed, name).await?;
+        if let Some(child) = origin.child
+            && !Box::pin(self.await_child(attempt, (name, &id), child)).await?
+        {
+            attempt.update(|state| state.await_child(name));
+            return Ok((Step::Pending, None));
+        }
         let number = mark.unwrap_or_default().try_number();
         let reported = (caller != Caller::Plain).then_some(number);
         attempt.update(|state| state.begin_try(name, reported));
@@ -172,6 +181,7 @@ impl Steps<'_> {
             }
             self.put_own(attempt, &step_row(name), result)?;
             self.remove_ticket(attempt, name);
+            self.forget_child(attempt, name);
             let turn = attempt.update(|state| state.finish_step(name));
             self.store_order(attempt)?;
             // A permitted step has had no commit of its own before this one.

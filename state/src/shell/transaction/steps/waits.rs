@@ -273,7 +273,7 @@ impl Steps<'_> {
         Ok(Some(unread.source))
     }
 
-    /// Ends the attempt. The job runs again when its pending wait can be decided, the first retry of a step is due, or a limit admits one.
+    /// Ends the attempt. The job runs again when its pending wait can be decided, the first retry of a step is due, a limit admits one, or a child ends.
     ///
     /// The job keeps its `failures` only if a step is queued.
     pub(crate) async fn begin_waiting(
@@ -282,7 +282,8 @@ impl Steps<'_> {
         failures: Option<Failures>,
     ) -> Result<(), Error> {
         let job = &attempt.name;
-        let can_continue = self.suspend_tickets(attempt, failures);
+        let can_continue =
+            self.suspend_tickets(attempt, failures) || self.has_ended_child(attempt).await?;
         let (retry, pending) = attempt.update(|state| (state.first_retry(), state.end_wait(None)));
         let retry_ms = retry.as_ref().map(|(_, begun)| begun.retry_ms);
         let mut waiting = retry.map(|(name, begun)| Wait {

@@ -1,0 +1,286 @@
+//! Starts and ends runs, which are jobs with an argument and a result (rule W34).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::{Steps, text};
+use crate::format::head::StoredMessage;
+use crate::format::record::{RecordKey, State};
+use crate::format::runs::{
+    Message, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, queued_row, run_row,
+};
+use crate::format::steps::{SHARED_MAP, failure_row, result_row};
+use crate::mutants::{Mutant, mutated};
+use crate::shell::transaction::access::Reader;
+use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::changes::Changes;
+use crate::types::error::{Error, ErrorKind};
+use crate::types::items::Items;
+use crate::types::limits::{MAX_JOBS, MAX_RUNS, RUN_OUTCOME_RETENTION};
+use crate::wire::causes::refusal;
+use crate::wire::encode;
+
+/// Each generation of children has so many places more than the one before, so that ancestors never take all of them.
+const PLACES_PER_DEPTH: usize = 4;
+const CANCELLED: &str = "it was cancelled";
+const DELETED: &str = "its entity was deleted";
+
+pub(super) fn decode<T: DeserializeOwned>(row: &State) -> Result<T, Error> {
+    postcard::from_bytes(&row.data)
+        .map_err(|_| Error::new(ErrorKind::Unreadable, "a row of a run is corrupt"))
+}
+
+impl Reader<'_> {
+    pub(super) async fn shared<T: DeserializeOwned>(&self, item: &str) -> Result<Option<T>, Error> {
+        let row = self.one_row(SHARED_MAP, item).await?;
+        row.as_ref().map(decode).transpose()
+    }
+
+    /// `None` unless the job is a run.
+    pub(crate) async fn run(&self, job: &str) -> Result<Option<Run>, Error> {
+        match function_of(job) {
+            Some(_) => self.shared(&run_row(job)).await,
+            None => Ok(None),
+        }
+    }
+}
+
+impl Steps<'_> {
+    pub(super) fn send(
+        &mut self,
+        receiver: RecordKey,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<(), Error> {
+        let message = StoredMessage {
+            name: RUN_MESSAGE.to_owned(),
+            body: text(encode(message)),
+        };
+        self.writer.send_stored(receiver, &message, delay)
+    }
+
+    pub(super) fn send_to_self(&mut self, message: &Message, delay: Duration) -> Result<(), Error> {
+        self.send(self.writer.key.clone(), message, delay)
+    }
+
+    fn put_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
+        self.put_shared(run_row(job), Some(text(encode(run))))
+    }
+
+    /// Whether a run with so many ancestors may begin before another run of the entity ends.
+    fn has_room_for_run(&self, depth: u8) -> bool {
+        let head = self.writer.content.head();
+        let names = head.jobs.keys().chain(head.kept.keys());
+        let runs = names.filter(|job| function_of(job).is_some()).count();
+        let depth = usize::from(depth) * usize::from(!mutated(Mutant::ParentsTakeAllPlaces));
+        runs < MAX_RUNS + PLACES_PER_DEPTH * depth
+    }
+
+    fn has_room_for_job(&self) -> bool {
+        let head = self.writer.content.head();
+        head.jobs.len() + head.kept.len() < MAX_JOBS
+    }
+
+    fn begin_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
+        self.writer.begin_job(job, run.policy);
+        self.writer.note_if_overdue(job);
+        self.put_run(job, run)
+    }
+
+    /// Starts a run without a parent, unless the same request has started it before.
+    pub(crate) async fn start_run(&mut self, job: &str, mut run: Run) -> Result<(), Error> {
+        if let Some(earlier) = self.view().run(job).await?
+            && !mutated(Mutant::RetriedRunStartsAgain)
+        {
+            let identity = |run: &Run| run.request.clone().map(|it| (it.fingerprint, it.call));
+            return match earlier.request.as_ref().and_then(|it| it.call.as_ref()) {
+                _ if identity(&earlier) == identity(&run) => Ok(()),
+                Some(call) => Err(refusal(call)),
+                None => Err(Error::new(
+                    ErrorKind::KeyReused,
+                    "the idempotency key belongs to a run with another argument; use a new key",
+                )),
+            };
+        }
+        if !self.has_room_for_run(0) || !self.has_room_for_job() {
+            return Err(Error::new(
+                ErrorKind::Overloaded,
+                format!(
+                    "an entity has at most {MAX_RUNS} runs and {MAX_JOBS} jobs at once; retry later, or use more keys. `funk state jobs` lists them"
+                ),
+            ));
+        }
+        run.token = self.writer.records.node.new_id();
+        self.begin_run(job, &run)
+    }
+
+    /// Starts or queues a child. One that exists gets the new address, because its parent was restored to a time before the start.
+    pub(super) async fn start_child(
+        &mut self,
+        job: &str,
+        mut run: Run,
+        timeout_ms: Option<u64>,
+    ) -> Result<(), Error> {
+        if let Some(timeout) = timeout_ms.map(Duration::from_millis) {
+            let abort = Message::Abort {
+                job: job.to_owned(),
+                token: run.token,
+                reason: format!("it has timed out after {timeout:?}"),
+            };
+            self.send_to_self(&abort, timeout)?;
+        }
+        if let Some(earlier) = self.view().run(job).await? {
+            run.queued_ms = earlier.queued_ms;
+            return self.put_run(job, &run);
+        }
+        let may_get_room = MAX_RUNS + PLACES_PER_DEPTH * usize::from(run.depth) <= MAX_JOBS;
+        if may_get_room && !self.has_room_for_run(run.depth) {
+            let now_ms = self.writer.records.node.now_ms();
+            run.queued_ms = Some(now_ms);
+            let row = queued_row(job, run.depth, now_ms);
+            self.put_shared(row, Some(text(job.to_owned())))?;
+            return self.put_run(job, &run);
+        }
+        if self.has_room_for_job() {
+            return self.begin_run(job, &run);
+        }
+        let reason = format!("its entity has {MAX_JOBS} jobs already; use more keys");
+        self.report(job, run, Err(reason))
+    }
+
+    /// Makes a child fail for good, so that it compensates.
+    pub(super) async fn abort_child(
+        &mut self,
+        job: &str,
+        token: u64,
+        reason: String,
+    ) -> Result<(), Error> {
+        let run = self.view().run(job).await?;
+        let Some(run) = run.filter(|run| run.token == token) else {
+            return Ok(());
+        };
+        match run.queued_ms {
+            Some(since_ms) => {
+                self.put_shared(queued_row(job, run.depth, since_ms), None)?;
+                self.report(job, run, Err(reason))
+            }
+            None => self.fail_job(job, &reason).await.map(drop),
+        }
+    }
+
+    /// Stores what the handler has returned. A run that has set no result gets `null`.
+    pub(crate) async fn store_returned(&mut self, attempt: &Attempt) -> Result<(), Error> {
+        let (job, row) = (&attempt.name, result_row(&attempt.name));
+        match attempt.returned.get() {
+            Some(result) => self.keep_outcome(job, &row, result.clone()).await,
+            None if attempt.run.is_none() => Ok(()),
+            None if self.view().one_row(SHARED_MAP, &row).await?.is_some() => Ok(()),
+            None => self.put_shared(row, Some(text("null"))),
+        }
+    }
+
+    /// Call it once a job has ended for good.
+    pub(super) async fn end_run(&mut self, job: &str) -> Result<(), Error> {
+        if function_of(job).is_none() {
+            return Ok(());
+        }
+        let run = self.view().run(job).await?.unwrap_or_default();
+        let outcome = self.outcome_of_run(job, CANCELLED).await?;
+        self.report(job, run, outcome)?;
+        self.admit_queued().await
+    }
+
+    async fn outcome_of_run(&self, job: &str, otherwise: &str) -> Result<RunOutcome, Error> {
+        let view = self.view();
+        if let Some(reason) = view.one_row(SHARED_MAP, &failure_row(job)).await? {
+            return Ok(Err(String::from_utf8_lossy(&reason.data).into_owned()));
+        }
+        Ok(match view.one_row(SHARED_MAP, &result_row(job)).await? {
+            Some(result) => Ok(result.data),
+            None if mutated(Mutant::CancelledRunSucceeds) => Ok("null".into()),
+            None => Err(otherwise.to_owned()),
+        })
+    }
+
+    /// Sends the outcome to the parent, or else keeps it for those who ask.
+    fn report(&mut self, job: &str, mut run: Run, outcome: RunOutcome) -> Result<(), Error> {
+        let token = run.token;
+        if let Some(parent) = run.parent {
+            self.writer.remove_shared(&run_row(job));
+            self.writer.remove_outcome(job);
+            let entity = parent.entity.clone();
+            let ended = Message::Ended {
+                parent,
+                token,
+                outcome,
+            };
+            return self.send(entity, &ended, Duration::ZERO);
+        }
+        if let Err(reason) = outcome {
+            self.put_shared(failure_row(job), Some(text(reason)))?;
+        }
+        run.argument = Bytes::new();
+        self.put_run(job, &run)?;
+        let (job, work) = (job.to_owned(), run.request.and_then(|it| it.work));
+        self.send_to_self(&Message::Forget { job, token, work }, RUN_OUTCOME_RETENTION)
+    }
+
+    /// The deepest child has the most places. So if it has no room, no other has.
+    async fn admit_queued(&mut self) -> Result<(), Error> {
+        let queued = Items::prefix(QUEUED);
+        let Some((item, row)) = self.view().items(SHARED_MAP, &queued, 1).await?.pop() else {
+            return Ok(());
+        };
+        let job = String::from_utf8_lossy(&State::of_row(&row)?.data).into_owned();
+        let mut run = self.view().run(&job).await?.unwrap_or_default();
+        if !self.has_room_for_run(run.depth) {
+            return Ok(());
+        }
+        run.queued_ms = None;
+        self.put_shared(item, None)?;
+        self.begin_run(&job, &run)
+    }
+
+    pub(super) async fn forget_run(&mut self, job: &str, token: u64) -> Result<(), Error> {
+        let run = self.view().run(job).await?;
+        let is_kept = self.writer.content.head().kept.contains_key(job);
+        if run.is_some_and(|run| run.token == token) && self.id_of(job).is_none() && !is_kept {
+            self.writer.remove_shared(&run_row(job));
+            self.writer.remove_outcome(job);
+        }
+        Ok(())
+    }
+
+    /// If the transaction has deleted the entity, tells the parents of its runs, and aborts the children of its jobs.
+    pub(crate) async fn end_deleted_runs(&mut self) -> Result<(), Error> {
+        let head = self.writer.changes.deleted_head.clone();
+        let Some(head) = head.filter(|_| !mutated(Mutant::DeletionLeavesFamily)) else {
+            return Ok(());
+        };
+        let unchanged = Changes::default();
+        let stored = Reader {
+            head: &head,
+            locked: Some((self.lock, &unchanged)),
+            ..self.view()
+        };
+        let mut runs = Vec::new();
+        for job in head.jobs.keys().chain(head.kept.keys()) {
+            runs.extend(stored.run(job).await?.map(|run| (job, run)));
+        }
+        let children = stored.open_children().await?;
+        for (job, run) in runs {
+            let is_own = head.jobs.get(job).copied() == self.writer.changes.attempt;
+            if is_own || run.parent.is_some() {
+                let outcome = self.outcome_of_run(job, DELETED).await?;
+                self.report(job, run, outcome)?;
+            }
+        }
+        let aborted = (children.into_iter())
+            .try_for_each(|child| self.abort(child, "the entity of its parent was deleted"));
+        aborted.map_err(|error| {
+            error.map_message(|text| text + "; cancel the jobs with many children first")
+        })
+    }
+}
