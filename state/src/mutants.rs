@@ -539,6 +539,8 @@ funk::declare_mutants! {
     SuspensionMissesChild = "suspension-misses-child",
     /// The children of a job that has ended or failed go on (rule W35).
     ChildOutlivesParent = "child-outlives-parent",
+    /// A child that has lost its race is not aborted (rule W35).
+    LostChildGoesOn = "lost-child-goes-on",
     /// The deletion of an entity tells neither the parents nor the children of its jobs (rule W35).
     DeletionLeavesFamily = "deletion-leaves-family",
 }

@@ -87,8 +87,13 @@ def test_each_of_more_children_than_an_entity_runs_at_once_runs_once(key: str) -
 def test_a_child_that_fails_ends_its_parent_and_its_siblings_compensate(key: str) -> None:
     with pytest.raises(JobFailed, match="the child 'page-1' has failed: the page is empty"):
         books.run_sync(key, "total", [Page("a", DAY), Page("", 0.2)], timeout=120)
-    assert "undo a: its parent has failed" in notes(key, 3) + notes(key, 4)
+    assert "undo a: its parent has failed" in notes(key, 4)
 
 
 def test_a_parent_can_handle_the_timeout_of_its_child(key: str) -> None:
     assert books.run_sync(key, "careful", Page("a", DAY), timeout=120) == "the child 'page' has failed: it has timed out after 500ms"
+
+
+def test_the_child_that_loses_a_race_compensates(key: str) -> None:
+    assert books.run_sync(key, "racing", timeout=120) == ["quick", 1]
+    assert "undo slow: it has lost its race" in notes(key, 3)

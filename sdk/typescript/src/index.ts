@@ -16,7 +16,7 @@ export type { Derive, KindOptions } from './definition.js';
 export type { Entity, Repeat, RetryPolicy, Snapshot, UnreadSignal, When } from './entity.js';
 export { GiveUp, JobFailed, StepConflict, StepTimeout } from './failures.js';
 export { nodeHandler, ownership, withEntity } from './handlers.js';
-export type { Job, JobOptions, Race, RaceStep, ResultOptions, StepOptions } from './job.js';
+export type { Job, JobOptions, Race, RaceChild, RaceStep, ResultOptions, StepOptions } from './job.js';
 export type { Key } from './keys.js';
 export { Kind, type HonoLike, type KeyIn } from './kind.js';
 export { Limit, type LimitOptions } from './limits.js';

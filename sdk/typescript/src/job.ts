@@ -55,14 +55,20 @@ export interface RaceStep<V> extends StepOptions<V> {
   action: (id: string, signal: AbortSignal) => V | Promise<V>;
 }
 
+/** A child in a race. `Job.child` makes it. */
+export interface RaceChild {
+  /** What the proxy is told of it. */
+  readonly child: { parameters: string; argument: string };
+}
+
 /** What competes in `Job.race`. */
 export interface Race<V> {
   /** The names of signals. */
   signals?: readonly string[];
   /** The names of events. */
   events?: readonly string[];
-  /** Actions, alone or with options. Each gets its id, and a signal that aborts when it has lost. The changes of a loser are discarded. */
-  steps?: Record<string, RaceStep<V>['action'] | RaceStep<V>>;
+  /** Children, and actions alone or with options. Each action gets its id, and a signal that aborts when it has lost. The changes of a loser are discarded. */
+  steps?: Record<string, RaceStep<V>['action'] | RaceStep<V> | RaceChild>;
   /** When the race ends without a winner. */
   timeout?: When;
   /** The codec of the winner's value: JSON by default. */
@@ -204,6 +210,7 @@ export class Job<T = unknown> extends Entity<T> {
     for (const other of Object.keys(others)) throw new TypeError(`a race has no ${other}; use signals, events, steps and timeout`);
     const attempt = this.#attempt;
     const plans = new Map(Object.entries(steps).map(([step, given]) => {
+      if (typeof given === 'object' && 'child' in given) return [step, this.#planOfChild<V>(step, given)];
       const { action, ...options } = typeof given === 'function' ? { action: given } : given;
       return [step, planOf(step, action, options, codec)];
     }));
@@ -258,8 +265,16 @@ export class Job<T = unknown> extends Entity<T> {
    * If the child fails for good or is cancelled, this rejects with `JobFailed`. Unless the job catches that, it fails for good too.
    */
   run<R = unknown>(name: string, kind: AnyKind, key: Key, job: string, argument?: unknown, options: ChildOptions = {}): Promise<R> {
-    const child = childOf(kind.definition, key, job, argument, options);
-    return this.#step({ ...planOf(name, () => resultOfChild<R>(name, enclosingTry(this.#session)?.outcome ?? ''), {}), child });
+    return this.#step(this.#planOfChild<R>(name, this.child(kind, key, job, argument, options)));
+  }
+
+  /** A child for the `steps` of a race, with the arguments of {@link Job.run}. If it loses, it is aborted, unless it is detached. */
+  child(kind: AnyKind, key: Key, job: string, argument?: unknown, options: ChildOptions = {}): RaceChild {
+    return { child: childOf(kind.definition, key, job, argument, options) };
+  }
+
+  #planOfChild<R>(name: string, { child }: RaceChild): StepPlan<R> {
+    return { ...planOf(name, () => resultOfChild<R>(name, enclosingTry(this.#session)?.outcome ?? ''), {}), child };
   }
 
   /**

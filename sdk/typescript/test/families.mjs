@@ -26,6 +26,10 @@ books.job('careful', async (job, page) => {
   await job.sleep('pause', { after: 0.1 });
   return error instanceof JobFailed && error.message;
 });
+books.job('racing', (job) => {
+  const child = (text, seconds) => job.child(pages, job.key, 'count', { text, seconds });
+  return job.race('first', { steps: { slow: child('slow', 86_400), quick: child('quick', 0.2) } });
+});
 
 /** Calls a method of a kind, and responds with its result or its error. */
 export async function callKind({ body: [kind, method, ...parameters] }, response) {

@@ -444,3 +444,9 @@ test('a child that fails ends its parent, unless the parent handles that', async
   await until(async () => (await page.notes()).includes('undo a: its parent has failed'));
   assert.equal(await onKind('book', 'run', page.key, 'careful', endless), 'the child "page" has failed: it has timed out after 500ms');
 });
+
+test('the child that loses a race compensates', async () => {
+  const page = create('page');
+  assert.deepEqual(await onKind('book', 'run', page.key, 'racing'), { name: 'quick', value: 1 });
+  assert.ok((await page.notes(3)).includes('undo slow: it has lost its race'));
+});

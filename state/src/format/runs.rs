@@ -102,6 +102,9 @@ pub(crate) struct Family {
     pub(crate) open: u32,
 }
 
+/// The round of a child that has lost its race. No family reaches it.
+pub(crate) const LOST_ROUND: u32 = u32::MAX;
+
 /// A child as its parent knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Child {

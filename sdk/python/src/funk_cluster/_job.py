@@ -129,16 +129,20 @@ class BaseJob(BaseEntity[V]):
             winner["value"] = self._attempt.decode(models[winner["type"]].get(winner["name"], Any), body_of(winner))
         return Winner(winner["name"], winner["value"])
 
-    async def _run_child(self, name: str, kind: Kind, key: Key, job: str, argument: object, options: ChildOptions) -> Any:
+    def child(self, kind: Kind, key: Key, job: str, argument: object = ABSENT, **options: Unpack[ChildOptions]) -> Step:
+        """A child for the `steps` of a `race`, with the arguments of `run`. If it loses, it is aborted, unless it is detached."""
         child, model = child_of(kind, key, job, argument, options)
 
         def take_result(_: str) -> Any:
-            return result_of_child(name, model, cast(Try, self._session).outcome)
+            own = cast(Try, self._session)
+            return result_of_child(own.name, model, own.outcome)
 
         async def take_in_loop(step_id: str) -> Any:
             return take_result(step_id)
 
-        return await self._attempt.step(name, take_in_loop if isinstance(self, AsyncJob) else take_result, model, Options(child=child))
+        step = Step(take_in_loop if isinstance(self, AsyncJob) else take_result, model)
+        step._arguments = *step._arguments[:2], Options(child=child)
+        return step
 
     async def _ask_outcome(self, kind: Kind, key: Key, job: str) -> bytes:
         outcome = await beside(ask_outcome(self._session.url_for_others, kind.name, kind._key(key), job, POLL_SECONDS))
@@ -240,7 +244,7 @@ class Job(BaseJob[V], Entity[V]):
         cancelled, and its changes are discarded. A thread runs on, but can no longer use the entity.
 
         To give the values models, pass `{name: Model}` as `signals` or `events`, and `{name: (action, Model)}` as `steps`.
-        For the options of a step, pass `{name: Step(action, Model, timeout=10)}`.
+        For the options of a step, pass `{name: Step(action, Model, timeout=10)}`. For a child, pass `{name: job.child(...)}`.
         """
         return _complete(self._race(name, signals, events, steps or {}, timeout))
 
@@ -254,7 +258,7 @@ class Job(BaseJob[V], Entity[V]):
         - With `detach=True` the child may outlive this job.
         - `attempts`, `backoff` and `max_backoff` are the child's policy. A child that is kept keeps this job waiting.
         """
-        return _complete(self._run_child(name, kind, key, job, argument, options))
+        return _complete(self._attempt.step(name, *self.child(kind, key, job, argument, **options)._arguments))
 
     def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:
         """A step that waits for another job of any entity, and returns its result or raises `JobFailed`.
@@ -366,7 +370,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
 
         `Job.run` has the details.
         """
-        return await self._run_child(name, kind, key, job, argument, options)
+        return await self._attempt.step(name, *self.child(kind, key, job, argument, **options)._arguments)
 
     @_must_be_awaited
     async def wait_for_job(self, name: str, kind: Kind, key: Key, job: str, model: Any = Any) -> Any:

@@ -70,6 +70,13 @@ def careful(job: Job, page: Page) -> str:
     return "counted"
 
 
+@books.job("racing")
+async def racing(job: AsyncJob) -> list[Any]:
+    children = {name: job.child(pages, job.key, "count", Page(name, seconds)) for name, seconds in (("slow", 86_400), ("quick", 0.2))}
+    winner = await job.race("first", steps=children)
+    return [winner.name, winner.value.words] if winner else []
+
+
 @books.job("retried")
 async def retried(job: AsyncJob, page: Page) -> int:
     async def call(_: str) -> int:

@@ -98,28 +98,34 @@ impl<R> ChildRun<'_, R> {
     }
 }
 
+impl<R: Serialize + DeserializeOwned> ChildRun<'_, R> {
+    pub(super) fn step(&self) -> &str {
+        &self.step
+    }
+
+    pub(super) async fn outcome(self, race: Option<&str>) -> Result<R, BoxError> {
+        let (parent, step) = (self.parent, self.step);
+        let mut options = StepOptions::new();
+        options.child = Some(Box::new(self.call.map_err(GiveUp::new)?));
+        let take_outcome = |_| {
+            let outcome = parent.attempt.child_outcome(&step);
+            let failure = |reason| GiveUp::new(format!("the child {step:?} has failed: {reason}"));
+            std::future::ready(
+                match outcome.expect("a try begins once the child has ended") {
+                    Ok(result) => decode_bytes::<R>(result).map_err(BoxError::from),
+                    Err(reason) => Err(failure(reason).into()),
+                },
+            )
+        };
+        parent.step(&step, race, Some(options), take_outcome).await
+    }
+}
+
 impl<'a, R: Serialize + DeserializeOwned + Send + 'a> IntoFuture for ChildRun<'a, R> {
     type Output = Result<R, BoxError>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let (parent, step) = (self.parent, self.step);
-        Box::pin(async move {
-            let mut options = StepOptions::new();
-            options.child = Some(Box::new(self.call.map_err(GiveUp::new)?));
-            let take_outcome = |_| {
-                let outcome = parent.attempt.child_outcome(&step);
-                std::future::ready(
-                    match outcome.expect("a try begins once the child has ended") {
-                        Ok(result) => decode_bytes::<R>(result).map_err(BoxError::from),
-                        Err(reason) => Err(GiveUp::new(format!(
-                            "the child {step:?} has failed: {reason}"
-                        ))
-                        .into()),
-                    },
-                )
-            };
-            parent.step(&step, None, Some(options), take_outcome).await
-        })
+        Box::pin(self.outcome(None))
     }
 }

@@ -165,8 +165,17 @@ impl<'a> Race<'a> {
         self.add_step(name, Some(options), action)
     }
 
+    /// Adds a [child](Job::run). If it loses, it is aborted, unless it is detached.
+    pub fn child<R: Serialize + DeserializeOwned + Send + 'a>(
+        self,
+        child: super::children::ChildRun<'a, R>,
+    ) -> Self {
+        let (name, race) = (child.step().to_owned(), self.name.clone());
+        self.add(&name, async move { child.outcome(Some(&race)).await })
+    }
+
     fn add_step<R, E, F>(
-        mut self,
+        self,
         name: &str,
         options: Option<StepOptions<'a>>,
         action: impl FnMut(StepTry) -> F + Send + 'a,
@@ -177,10 +186,18 @@ impl<'a> Race<'a> {
         F: Future<Output = Result<R, E>> + Send + 'a,
     {
         let (run, own, race) = (self.run, name.to_owned(), self.name.clone());
-        let step = async move {
-            let result = run.step(&own, Some(&race), options, action).await?;
-            Ok(run.encode(&own, &result, VERSION)?)
-        };
+        self.add(name, async move {
+            run.step(&own, Some(&race), options, action).await
+        })
+    }
+
+    fn add<R: Serialize + DeserializeOwned>(
+        mut self,
+        name: &str,
+        step: impl Future<Output = Result<R, BoxError>> + Send + 'a,
+    ) -> Self {
+        let (run, own) = (self.run, name.to_owned());
+        let step = async move { Ok(run.encode(&own, &step.await?, VERSION)?) };
         self.sources.push(Source::Step(name.to_owned()));
         self.steps.push((name.to_owned(), Box::pin(step)));
         self

@@ -439,6 +439,28 @@ fn w35_a_queued_child_whose_entity_is_deleted_is_found_missing() {
     });
 }
 
+#[test]
+fn w35_a_child_that_loses_its_race_compensates_and_can_start_anew() {
+    const RACING: JobFunction<(), Vec<String>> = JobFunction::new("room", "racing");
+    async fn racing(job: Job<Room>, (): ()) -> Result<Vec<String>, BoxError> {
+        let (child, mut winners) = (node(2, "b").sleeping(10_000), Vec::new());
+        for seconds in [2, 60] {
+            let race = job.race(&format!("race-{seconds}"));
+            let race = race.child(job.run("child", TREE, "b", &child));
+            let winner = race.timeout(Duration::from_secs(seconds)).await?;
+            winners.push(winner.map_or("nobody".to_owned(), |winner| winner.name));
+        }
+        Ok(winners)
+    }
+    simulate(async {
+        let kind = || kind().function(TREE, tree).function(RACING, racing);
+        let world = World::with(move || Entities::builder().kind(kind().on_job_failed(undo))).await;
+        let winners = world.client.run(RACING, "a", &()).timeout(TIMEOUT).await;
+        assert_eq!(winners.unwrap(), ["nobody", "child"]);
+        assert_eq!(world.peek("b").await.1, [2, UNDONE + 2, 2]);
+    });
+}
+
 fn needing_value(own: Node) -> Node {
     let (end, attempts, step_ms) = (End::NeedsValue, Some(1), 3_000);
     Node {

@@ -8,10 +8,11 @@ use super::origin::Caller;
 use super::runs::decode;
 use super::{Steps, text};
 use crate::engine::jobs::record::Failed;
+use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
 use crate::format::runs::{
-    CHILDREN, Child, Family, Message, Parent, Run, RunOutcome, Sweep, child_rows, child_rows_in,
-    family_row, run_name,
+    CHILDREN, Child, Family, LOST_ROUND, Message, Parent, Run, RunOutcome, Sweep, child_rows,
+    child_rows_in, family_row, run_name,
 };
 use crate::format::steps::{SHARED_MAP, Wait};
 use crate::later;
@@ -150,7 +151,7 @@ impl Steps<'_> {
             return Ok(false);
         }
         if let Some(child) = self.view().shared::<Child>(&ended).await? {
-            // A job that is resumed gives new tries to the children that its failure has aborted.
+            // A child that its parent's failure or a race has aborted starts anew, as a step that was cut off does.
             let is_final = |outcome: &RunOutcome| outcome.is_ok() || child.round == family.round;
             if let Some(outcome) = child.outcome.filter(is_final) {
                 attempt.update(|state| state.children.note_ended(step, ended, outcome));
@@ -325,6 +326,30 @@ impl Steps<'_> {
             true => self.sweep(sweep).await,
             false => self.send_to_self(&Message::Sweep(sweep), Duration::ZERO),
         }
+    }
+
+    /// Aborts the children that have lost a race. The winner has no open child.
+    pub(super) async fn abort_losers(
+        &mut self,
+        attempt: &Attempt,
+        race: &PendingWait,
+    ) -> Result<(), Error> {
+        let family = self.family(&attempt.name).await?;
+        let Some(family) = family.filter(|_| !mutated(Mutant::LostChildGoesOn)) else {
+            return Ok(());
+        };
+        let seed = self.seed(attempt).await?;
+        for step in race.steps() {
+            let step_id = self.id_of_step(attempt, seed.clone(), step).await?;
+            let open = child_rows_in(family.id, false) + &step_id;
+            let child = self.view().shared::<Child>(&open).await?;
+            if let Some(mut child) = child.filter(|child| !child.is_detached) {
+                child.round = LOST_ROUND;
+                self.put_shared(open, Some(text(encode(&child))))?;
+                self.abort(child, "it has lost its race")?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn abort(&mut self, child: Child, reason: &str) -> Result<(), Error> {

@@ -138,7 +138,7 @@ impl Steps<'_> {
     }
 
     /// The handler of a failure gets new ids after each resumption, or an outside service would take its requests for repeats.
-    async fn id_of_step(
+    pub(super) async fn id_of_step(
         &self,
         attempt: &Attempt,
         seed: Bytes,

@@ -170,6 +170,9 @@ impl Steps<'_> {
             winner = self.consume_first(attempt, wait).await?;
         }
         let is_decided = wait.decide(winner.as_ref(), self.writer.records.node.now_ms());
+        if is_decided && stored.as_ref() != Some(&wait.deadline) && wait.steps().next().is_some() {
+            Box::pin(self.abort_losers(attempt, wait)).await?;
+        }
         if wait.is_race() || winner.is_none() {
             if stored.is_none() {
                 self.check_room(attempt)?;
