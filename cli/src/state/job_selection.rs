@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, ValueEnum};
 use funk::ShardId;
+use funk_state::internal::plain_name;
 use funk_state::{EntityClient, Error, JobStatus};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -158,7 +159,8 @@ impl Filter {
         let has_limit = |name: &String| job.limits.iter().any(|ticket| ticket.limit == *name);
         self.state().is_none_or(|state| state == job.state)
             && self.kind.as_ref().is_none_or(|kind| *kind == job.kind)
-            && self.job.as_ref().is_none_or(|name| *name == job.job)
+            && (self.job.as_ref())
+                .is_none_or(|name| *name == job.job || name == plain_name(&job.job))
             && is(&self.step, &group.step)
             && (is(&self.signal, &group.signal) || is_raced)
             && is(&self.sleep, &group.sleep)

@@ -111,7 +111,10 @@ impl Program {
         let entity = &admission.entity;
         let (trace, body) = match &work {
             Work::Timer(name) => (Trace::load(entity, &trace::timer(name)).await, body),
-            Work::Job(job) => (Trace::load(entity, &trace::job(&job.name)).await, body),
+            Work::Job(job) => match job.trace() {
+                Some(trace) => (Trace(trace), body),
+                None => (Trace::load(entity, &trace::job(&job.name)).await, body),
+            },
             Work::Message(_, None) => Trace::unwrap(entity.kind(), body),
             Work::Message(_, Some(by)) => {
                 let (trace, message) = Trace::unwrap(&by.kind, body);

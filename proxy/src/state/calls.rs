@@ -14,7 +14,7 @@ use funk_http::{Body, EXECUTED, Shard};
 use funk_state::internal::blob::{
     self, BlobRef, Calling, Cause, DerivedCall, KindName, Provenance, RunRequest, held_by_caller,
 };
-use funk_state::{Entities, EntityClient};
+use funk_state::{Entities, EntityClient, ErrorKind};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -106,7 +106,7 @@ impl Program {
         body: Vec<u8>,
     ) -> Result<AxumResponse, Fault> {
         let mut query = Query::new(query)?;
-        let invocation = invocation(query.raw("job").unwrap_or_default(), &mut query, body)?;
+        let mut invocation = invocation(query.raw("job").unwrap_or_default(), &mut query, body)?;
         let waits = query.parse("wait")? != Some(false);
         let timeout = Some(super::waits::timeout(&mut query)?).filter(|_| waits);
         query.end()?;
@@ -122,6 +122,7 @@ impl Program {
         {
             return Err(held_by_caller().into());
         }
+        invocation.trace = caller.trace.0;
         let (idempotency_key, derives) = identity(headers);
         let request = RunRequest {
             invocation,
@@ -130,7 +131,13 @@ impl Program {
             derives,
             timeout,
         };
-        let (job, outcome) = blob::run(client, request).await?;
+        let (job, outcome) = match blob::run(client, request).await {
+            // It has waited for room until its timeout, so it must not get the 503 after which programs repeat a request.
+            Err(error) if error.kind() == ErrorKind::Overloaded => {
+                return Ok((StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")).into_response());
+            }
+            started => started?,
+        };
         let mut outcome = outcome_json(outcome);
         outcome["id"] = job.into();
         Ok(Reply::Json(outcome.to_string()).into_response())

@@ -22,6 +22,7 @@ pub(super) fn invocation(
         function: name(function)?,
         argument: body.into(),
         policy: retry_policy(query)?,
+        trace: Bytes::new(),
     })
 }
 

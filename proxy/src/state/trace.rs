@@ -19,7 +19,7 @@ const MARK: &[u8] = b"funk:trace ";
 
 /// `traceparent`, a space and `tracestate`. Empty if there is no context.
 #[derive(Clone, Default)]
-pub(super) struct Trace(Bytes);
+pub(super) struct Trace(pub(super) Bytes);
 
 /// The row of a timer.
 pub(super) fn timer(name: &str) -> String {

@@ -29,7 +29,7 @@ def test_overlapping_runs_of_one_key_have_their_own_results(key: str) -> None:
 
 def test_a_retry_gets_the_same_run_and_a_client_can_come_back(key: str) -> None:
     run = pages.start_sync(key, "count", Page("a b"), idempotency_key="k")
-    assert pages.run_sync(key, "count", Page("a b"), idempotency_key="k") == pages.run_result_sync(key, run) == Count(2)
+    assert pages.run_sync(key, "count", {"text": "a b"}, idempotency_key="k") == pages.run_result_sync(key, run) == Count(2)
     with pytest.raises(FunkError, match="another argument") as refused:
         pages.run_sync(key, "count", Page("c"), idempotency_key="k")
     assert (refused.value.status, notes(key, 1)) == (422, ["a b"])
@@ -65,6 +65,21 @@ def test_mistakes_of_the_caller_fail_before_anything_starts(key: str) -> None:
     with transaction(key, kind=pages) as page, pytest.raises(FunkError, match=r"commit\(\) first"):  # noqa: PT012
         page.log("notes", str).last(1)
         pages.run_sync(key, "erase")
+
+
+def test_a_job_that_needs_a_model_fails_for_good_without_an_argument(key: str) -> None:
+    with transaction(key, kind=pages) as page:
+        page.start_job("count")
+    with pytest.raises(JobFailed, match="takes a Page, which start_job cannot give"):
+        pages.job_result_sync(key, "count")
+
+
+def test_a_run_that_finds_no_room_until_its_timeout_is_not_repeated(key: str) -> None:
+    for _ in range(32):
+        pages.start_sync(key, "count", Page("a", DAY))
+    with pytest.raises(FunkError, match="at most 32 runs") as refused:
+        pages.run_sync(key, "count", Page("b"), timeout=0.2)
+    assert refused.value.status == 429
 
 
 def test_a_run_may_delete_its_entity(key: str) -> None:

@@ -9,7 +9,7 @@ import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import type { Limit } from './limits.js';
 import type { AnyKind } from './posted.js';
-import { bodyOf, type Body, type Stored } from './protocol.js';
+import { bodyOf, plainName, type Body, type Stored } from './protocol.js';
 import { resultJson, type Reading } from './results.js';
 import { childOf, resultOfChild, type ChildOptions } from './runs.js';
 import type { Session } from './session.js';
@@ -101,14 +101,17 @@ function planOf<R>(name: string, action: StepPlan<R>['action'], options: StepOpt
  * or the store fails, they never settle: no `catch` and no `finally` runs, and `signal` aborts.
  */
 export class Job<T = unknown> extends Entity<T> {
-  /** The name of this job, with its suffix. */
+  /** The name of this job, with its suffix. A run has the name of its handler. */
   declare readonly jobName: string;
+  /** The id by which others signal or cancel this job, if it is a run. */
+  readonly runId: string | undefined;
   readonly #session: Session;
   readonly #attempt: Attempt;
 
   /** @internal */
   constructor(session: Session, origin: Origin, definition: Definition<T>, attempt: Attempt) {
-    super(session, origin, definition);
+    super(session, attempt.setup.isRun ? { ...origin, jobName: plainName(origin.jobName ?? '') } : origin, definition);
+    this.runId = attempt.setup.isRun ? origin.jobName : undefined;
     this.#session = session;
     this.#attempt = attempt;
   }

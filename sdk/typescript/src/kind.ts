@@ -197,7 +197,7 @@ export class Kind<T = unknown> {
     }));
   }
 
-  /** Starts a {@link Kind.run | run} without waiting for its end. Returns its id, which is the name of its job. */
+  /** Starts a {@link Kind.run | run} without waiting for its end. Returns its id, which `signalJob` and `cancelJob` take for the name of a job. */
   start(key: Key, job: string, argument?: unknown, options: StartOptions = {}): Promise<string> {
     return reportIfIgnored(asCall(running.getStore(), async () => (await this.#requestRun(key, job, argument, options)).id));
   }

@@ -14,7 +14,7 @@ import { Job } from './job.js';
 import type { Kind } from './kind.js';
 import { decodeMessage, decodeRejection, REJECTED, UNREAD } from './messages.js';
 import { ForeignRequest, requireLocal, requireOwnProxy } from './own-proxy.js';
-import { bodyOf, checkName } from './protocol.js';
+import { bodyOf, checkName, plainName } from './protocol.js';
 import { encodeResult } from './results.js';
 import { declareRoutes, type Endpoint } from './routes.js';
 import type { Session } from './session.js';
@@ -72,7 +72,7 @@ async function handleJob(definition: Definition<unknown>, job: Job, attempt: Att
 async function handleUnread({ name, onUnread }: Definition<unknown>, session: Session, entity: Entity, { job }: { job: string }): Promise<void> {
   if (!onUnread) throw new TypeError(`the kind ${name} has no handler for unread signals; add one with onUnread()`);
   const reply = await session.writeNow('POST', `/jobs/${checkName(job)}/unread?next=true`, '');
-  for (const signal of json.decode<{ signals: object[] }>(bodyOf(reply)).signals) await onUnread(entity as never, { ...signal, job } as never);
+  for (const signal of json.decode<{ signals: object[] }>(bodyOf(reply)).signals) await onUnread(entity as never, { ...signal, job: plainName(job) } as never);
 }
 
 /** Returns the encoded reply of a call, if it has one. */
@@ -96,7 +96,7 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
   try {
     const reply = await runHandler(session, async () => {
       if (attempt?.setup.isRun) attempt.argument = await read();
-      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.jobName}/${job.key}`, () => handleJob(definition, job, attempt), job.jobFailure === undefined));
+      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.runId ?? job.jobName}/${job.key}`, () => handleJob(definition, job, attempt), job.jobFailure === undefined));
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';

@@ -154,6 +154,9 @@ export function escape(key: string): string {
   return encodeURIComponent(key);
 }
 
+/** The name by which a program knows a job. That of a run is the name of its handler. */
+export const plainName = (job: string): string => job.replace(/:run-[0-9a-f]{32}$/, '');
+
 export function query(parameters: Record<string, string | number | boolean | undefined>): string {
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
   return given.map(([name, value]) => `${name}=${encodeURIComponent(String(value))}`).join('&');

@@ -12,9 +12,11 @@ pages.job('count', async (job, { text, seconds }) => {
   if (!text) throw new GiveUp('the page is empty');
   return text.split(' ').length;
 });
+pages.job('trace', (job) => job.traceparent);
+books.job('trace', (job) => job.run('page', pages, job.key, 'trace'));
 pages.job('erase', (job) => void job.delete());
 pages.job('plain', (job, suffix) => (suffix === 'odd' ? new Map() : suffix));
-pages.onJobFailed((job, reason) => job.step('undo', () => note(job, `undo ${job.argument.text}: ${reason}`)));
+pages.onJobFailed((job, reason) => job.jobName === 'count' && job.runId && job.step('undo', () => note(job, `undo ${job.argument.text}: ${reason}`)));
 
 books.job('total', async (job, content) => {
   const counts = await Promise.all(content.map((page, number) => job.run(`page-${number}`, pages, job.key, 'count', page)));

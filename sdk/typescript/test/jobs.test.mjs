@@ -450,3 +450,8 @@ test('the child that loses a race compensates', async () => {
   assert.deepEqual(await onKind('book', 'run', page.key, 'racing'), { name: 'quick', value: 1 });
   assert.ok((await page.notes(3)).includes('undo slow: it has lost its race'));
 });
+
+test('a run and its child have the trace context of the caller', async () => {
+  const traceparent = `00-${'1'.repeat(32)}-${'2'.repeat(16)}-01`;
+  assert.equal(await onKind('book', 'run', create('book').key, 'trace', null, { traceparent }), traceparent);
+});

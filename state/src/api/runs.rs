@@ -81,6 +81,7 @@ impl<A: Serialize + DeserializeOwned, R> JobFunction<A, R> {
             function: self.name.to_owned(),
             argument: to_json(argument, VERSION)?.data,
             policy: None,
+            trace: Bytes::new(),
         })
     }
 }
@@ -200,6 +201,7 @@ impl EntityClient {
             let run = Run {
                 argument: own.argument.clone(),
                 policy: own.policy,
+                trace: own.trace.clone(),
                 request: Some(Request {
                     fingerprint: xxh3_64(&own.argument) ^ caller,
                     call: derived.as_ref().map(DerivedCall::idempotency_key),
@@ -286,7 +288,7 @@ impl<R> RunCall<R> {
         self
     }
 
-    /// Starts the run without waiting for its end. Returns its id, which is the name of its job.
+    /// Starts the run without waiting for its end. Returns its id, which stands for the name of a job wherever one is signalled or cancelled.
     ///
     /// # Errors
     ///

@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::runs::{ID_DIGITS, run_name};
 use crate::format::head::Head;
 use crate::format::index::IndexId;
 
@@ -88,6 +89,14 @@ impl List {
         for name in [job, kind].into_iter().map_while(|name| name) {
             push_name(&mut prefix, name);
         }
+        self.index().starting_with(&prefix)
+    }
+
+    /// The rows of all runs of a function.
+    pub(crate) fn rows_of_runs(self, function: &str) -> Range<Bytes> {
+        let mut prefix = Vec::new();
+        push_name(&mut prefix, &run_name(function, &"0".repeat(ID_DIGITS)));
+        prefix.truncate(prefix.len() - ID_DIGITS);
         self.index().starting_with(&prefix)
     }
 

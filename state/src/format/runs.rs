@@ -15,13 +15,18 @@ pub(crate) const QUEUED: &str = "queued/";
 pub(crate) const CHILDREN: &str = "child/";
 
 const INFIX: &str = ":run-";
-const ID_DIGITS: usize = 32;
+pub(crate) const ID_DIGITS: usize = 32;
 /// The name of a run is so much longer than that of its function.
 pub(crate) const RUN_SUFFIX_BYTES: usize = INFIX.len() + ID_DIGITS;
 
 /// `id` has 32 hexadecimal digits.
 pub(crate) fn run_name(function: &str, id: &str) -> String {
     [function, INFIX, id].concat()
+}
+
+/// The name by which a program knows a job. That of a run is the name of its function.
+pub fn plain_name(job: &str) -> &str {
+    function_of(job).unwrap_or(job)
 }
 
 /// The function that a job runs, if the job has the name of a run.
@@ -70,6 +75,10 @@ pub(crate) struct Run {
     pub(crate) request: Option<Request>,
     /// Since when it waits for room.
     pub(crate) queued_ms: Option<u64>,
+    /// Why its parent has aborted it. If it is kept, it then leaves its parent.
+    pub(crate) aborted: Option<String>,
+    /// The trace context of its caller, as the proxy encodes it.
+    pub(crate) trace: Bytes,
 }
 
 /// What recognises a repeat of the request that has started a run.
@@ -102,7 +111,7 @@ pub(crate) struct Family {
     pub(crate) open: u32,
 }
 
-/// The round of a child that has lost its race. No family reaches it.
+/// The round of a child that has lost its race, or whose step was cut off. No family reaches it.
 pub(crate) const LOST_ROUND: u32 = u32::MAX;
 
 /// A child as its parent knows it.
@@ -113,6 +122,8 @@ pub(crate) struct Child {
     pub(crate) job: String,
     pub(crate) token: u64,
     pub(crate) round: u32,
+    /// How many errors its step had yielded before the start.
+    pub(crate) errors: u32,
     pub(crate) is_detached: bool,
     pub(crate) outcome: Option<RunOutcome>,
 }
@@ -210,10 +221,11 @@ mod tests {
             job,
             token: 4,
             round: 5,
+            errors: 6,
             is_detached: true,
             outcome: Some(Ok("r".into())),
         };
-        let golden = b"\x01\x02\x03\x01s\x01e\x01j\x04\x05\x01\x01\0\x01r";
+        let golden = b"\x01\x02\x03\x01s\x01e\x01j\x04\x05\x06\x01\x01\0\x01r";
         assert_eq!(encode(&(family, child)), &golden[..]);
     }
 
@@ -238,6 +250,8 @@ mod tests {
                 work: None,
             }),
             queued_ms: Some(4),
+            aborted: Some("b".to_owned()),
+            trace: "t".into(),
         };
         let messages: [(Message, &[u8]); 6] = [
             (
@@ -246,7 +260,7 @@ mod tests {
                     run,
                     timeout_ms: Some(5),
                 },
-                b"\0\x01j\x07\x01a\0\x02\x01\x01e\x01p\x01\x01i\x01\x03\x01\x01c\0\x01\x04\x01\x05",
+                b"\0\x01j\x07\x01a\0\x02\x01\x01e\x01p\x01\x01i\x01\x03\x01\x01c\0\x01\x04\x01\x01b\x01t\x01\x05",
             ),
             (
                 Message::Ended {

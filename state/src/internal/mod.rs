@@ -12,6 +12,7 @@ pub mod lineage;
 pub mod rerun;
 pub mod time;
 
+pub use crate::format::runs::plain_name;
 pub use crate::operator::export::FailingTimer;
 pub use crate::operator::job_notes::{FailedJob, UnreadSignals};
 pub use crate::operator::jobs::repair_listed_job;

@@ -84,7 +84,7 @@ impl UnreadSignals {
 impl EntityClient {
     /// Lists the jobs that are kept, in the order of their names, kinds and keys.
     ///
-    /// It reads one row for each, and no entity. With the name of a job, it reads no row of other jobs, and then none of other kinds.
+    /// It reads one row for each, and no entity. With the name of a job, it reads only the rows of that job and of its runs.
     pub fn failed_jobs<'a>(
         &'a self,
         job: Option<&'a str>,
@@ -170,7 +170,12 @@ impl EntityClient {
             let is_wanted = kind.is_none_or(|kind| kind == own);
             Ok(is_wanted.then(|| describe(&entity, job, note)))
         };
-        self.pages(Address::Shard(SHARD), list.rows(job, kind))
+        let ranges = [
+            Some(list.rows(job, kind)),
+            job.map(|job| list.rows_of_runs(job)),
+        ];
+        stream::iter(ranges.into_iter().flatten())
+            .flat_map(|range| self.pages(Address::Shard(SHARD), range))
             .map_ok(move |rows| {
                 stream::iter(Vec::from_iter(
                     rows.into_iter().filter_map(|row| read(row).transpose()),

@@ -23,6 +23,8 @@ pub struct Invocation {
     pub argument: Bytes,
     /// How the job is retried.
     pub policy: Option<RetryPolicy>,
+    /// The trace context in which the job runs, if any.
+    pub trace: Bytes,
 }
 
 impl Invocation {

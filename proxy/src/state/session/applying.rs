@@ -150,7 +150,13 @@ impl Session {
     }
 
     /// A limited step that is admitted at once is not reported as pending (rule W19).
-    async fn step(&mut self, step: Step) -> Result<Reply, Fault> {
+    async fn step(&mut self, mut step: Step) -> Result<Reply, Fault> {
+        if let Step::Begin {
+            child: Some(child), ..
+        } = &mut step
+        {
+            child.invocation.trace = self.trace.0.clone();
+        }
         let Step::Begin {
             name,
             limit: Some(limit),

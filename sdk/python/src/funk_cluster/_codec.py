@@ -36,6 +36,11 @@ def _validate(model: Any, data: bytes, **options: Any) -> Any:
     return value
 
 
+def validate(model: Any, value: object) -> Any:
+    """Converts a value that the model accepts, such as a `dict` for a dataclass."""
+    return _adapter(model).validate_python(value, by_name=True)
+
+
 def load(model: Any, data: bytes) -> Any:
     """Ignores unknown fields. It is for data that need not come from this model, such as a signal."""
     return data if model is bytes else _validate(model, data)

@@ -15,7 +15,7 @@ from ._errors import JobFailed
 from ._keys import Key
 from ._kind import F, Kind
 from ._outcomes import ask_outcome, result_of
-from ._runs import ABSENT, ChildOptions, child_of, result_of_child
+from ._runs import ABSENT, ChildOptions, child_of, plain_name, result_of_child
 from ._schema import Migrate
 from ._session import Session
 from ._steps import Options, Step, StepOptions
@@ -74,8 +74,10 @@ class BaseJob(BaseEntity[V]):
     def __init__(self, session: Session, name: str, attempt: Attempt | None = None, version: int = 1, argument: Callable[[], Any] = type(None)) -> None:
         super().__init__(session)
         self._argument = argument
-        self.name = name
-        """The name of this job, with its suffix. In `on_job_failed` it names the job that has failed."""
+        self.name = plain_name(name)
+        """The name of this job, with its suffix. A run has the name of its handler. In `on_job_failed` it names the job that has failed."""
+        self.run_id = None if name == self.name else name
+        """The id by which others signal or cancel this job, if it is a run."""
         self.version = version
         """The version of `Kind.job` under which this job began. Branch on it to let older jobs finish their old path."""
         self._attempt = attempt or Attempt(session)

@@ -209,7 +209,7 @@ class Kind(Generic[V_co]):
         return _wire.run(_runs.run(self, key, job, argument, timeout, **options))
 
     async def start(self, key: Key, job: str, argument: object = ABSENT, **options: Unpack[RunOptions]) -> str:
-        """Starts a `run` without waiting for its end. Returns its id, which is the name of its job."""
+        """Starts a `run` without waiting for its end. Returns its id, which `signal_job` and `cancel_job` take for the name of a job."""
         return await _wire.arun(_runs.start(self, key, job, argument, **options))
 
     def start_sync(self, key: Key, job: str, argument: object = ABSENT, **options: Unpack[RunOptions]) -> str:

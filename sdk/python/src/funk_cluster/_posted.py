@@ -1,6 +1,7 @@
 """Runs the registered handler of a timer, message, job or call that the proxy has posted, and derives the terms that it asks for."""
 
 import asyncio
+import dataclasses
 import functools
 import inspect
 import json
@@ -10,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from ._attempt import MAX_RESULT_BYTES, Attempt
 from ._caller import caller_of
@@ -176,7 +177,7 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str], b
         if failure:
             await _invoke(handler, AsyncJob(*job), Job(*job), [failure])
             return
-        arguments = _argument(own, argument, has_begun=bool(header("funk-job-version"))) if is_run else _suffix(own, name)
+        arguments = _argument(own, argument, has_begun=bool(header("funk-job-version"))) if is_run else _suffix_of_job(own, name)
         result = await _invoke(own, AsyncJob(*job), Job(*job), arguments)
         if not (attempt.has_result or attempt.error or session.is_waiting):
             _store_result(session, attempt, name, own, result, is_run)
@@ -193,6 +194,17 @@ def _argument(handler: Handler, read: Callable[[], Any], has_begun: bool) -> lis
             raise
         reason = describe(error)
     raise GiveUp(f"its argument cannot be read: {reason}")
+
+
+def _suffix_of_job(handler: Handler, name: str) -> list[Any]:
+    """A handler that needs a model would fail for the suffix in each attempt."""
+    model = None
+    if _takes_suffix(handler):
+        with suppress(TypeError):
+            model = function_of(handler).argument
+    if isinstance(model, type) and (dataclasses.is_dataclass(model) or issubclass(model, BaseModel)):
+        raise GiveUp(f"the job {name} takes a {model.__name__}, which start_job cannot give; start it with the kind's `run` or `start`")
+    return _suffix(handler, name)
 
 
 def _store_result(session: Session, attempt: Attempt, name: str, handler: Handler, result: object, is_run: bool) -> None:

@@ -3,13 +3,14 @@
 import functools
 import inspect
 import json
+import re
 import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 from . import _running
 from ._calls import OutgoingCall
-from ._codec import dump, load
+from ._codec import dump, load, validate
 from ._errors import ChildFailed, JobFailed
 from ._keys import Key
 from ._messages import resolved, stable_json
@@ -23,6 +24,11 @@ if TYPE_CHECKING:
 
 # The argument of a call that gives none.
 ABSENT: Any = object()
+
+
+def plain_name(job: str) -> str:
+    """The name by which a program knows a job. That of a run is the name of its handler."""
+    return re.sub(r":run-[0-9a-f]{32}$", "", job)
 
 
 class RunOptions(Retries, total=False):
@@ -43,6 +49,8 @@ class Function(NamedTuple):
 
     takes_argument: bool
     argument: Any
+    # What a run without an argument gets.
+    default: object
     result: Any
 
 
@@ -53,9 +61,14 @@ def function_of(handler: Callable[..., Any]) -> Function:
 
     def model(annotation: Any) -> Any:
         # A job that returns nothing may still call `set_result`.
-        return Any if annotation in (inspect.Signature.empty, None, "None") else resolved(annotation, module)
+        try:
+            return Any if annotation in (inspect.Signature.empty, None, "None") else resolved(annotation, module)
+        except NameError as error:
+            raise TypeError(f"the annotations of {handler!r} are the models of its runs, but {error}; define it in that module at run time") from None
 
-    return Function(bool(parameters), model(parameters[0].annotation) if parameters else Any, model(signature.return_annotation))
+    own = parameters[0] if parameters else inspect.Parameter("argument", inspect.Parameter.POSITIONAL_ONLY)
+    default = None if own.default is own.empty else own.default
+    return Function(bool(parameters), model(own.annotation), default, model(signature.return_annotation))
 
 
 class Invocation:
@@ -68,8 +81,8 @@ class Invocation:
         if argument is not ABSENT and not self.function.takes_argument:
             raise TypeError(f"the job {job} takes no argument; give its handler a second parameter")
         self.kind, self.key = kind.name, kind._key(key)
-        model, value = self.function.argument, None if argument is ABSENT else argument
-        self.body = dump(model, value) if model is bytes else stable_json(model, value)
+        model, value = self.function.argument, self.function.default if argument is ABSENT else argument
+        self.body = dump(model, value) if model is bytes else stable_json(model, validate(model, value))
         self.parameters = {"kind": self.kind, "key": self.key, **retry_policy(retries)}
 
 

@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
+from ._runs import plain_name
 from ._session import Session
 from ._wire import Steps, body_of, named
 
@@ -31,5 +32,5 @@ def take_next(session: Session, job: str) -> Steps[UnreadSignal | None]:
             value = json.loads(body_of(signal))
         except ValueError:
             value = body_of(signal)
-        return UnreadSignal(job, signal["name"], value)
+        return UnreadSignal(plain_name(job), signal["name"], value)
     return None

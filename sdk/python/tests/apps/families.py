@@ -49,7 +49,7 @@ async def plain(job: AsyncJob, suffix: str) -> Any:
 
 @pages.on_job_failed
 async def undo(job: AsyncJob, reason: str) -> None:
-    if job.name.startswith("count:"):
+    if job.name == "count" and job.run_id:
         await job.step("undo", lambda _: job.log("notes", str).append(f"undo {job.argument.text}: {reason}"))
 
 

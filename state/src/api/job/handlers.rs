@@ -15,7 +15,7 @@ use crate::api::client::JOB_CAUSE;
 use crate::api::collections::to_json;
 use crate::api::kind::{BoxError, EntityState};
 use crate::engine::jobs::record::Failed;
-use crate::format::runs::function_of;
+use crate::format::runs::plain_name;
 use crate::shell::registry::RunJob;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{GiveUp, shortened};
@@ -51,7 +51,7 @@ impl<T: EntityState> Jobs<T> {
     pub(in crate::api) fn erase(self, kind: String) -> Box<RunJob> {
         let error_types = Arc::new(self.error_types);
         Box::new(move |shell, request, attempt| {
-            let name = function_of(&attempt.name).unwrap_or(&attempt.name);
+            let name = plain_name(&attempt.name);
             // Rule W3: a later version of the program may know the job, and how to compensate for it.
             let Some(own) = self.named.get(name).or(self.others.as_ref()) else {
                 attempt.fails(Failed::Excusably);

@@ -34,6 +34,7 @@ use crate::api::snapshot::Snapshot;
 use crate::engine::jobs::position::{Effects, Verdict};
 use crate::format::json::{self, Decode, Migrate, Versions};
 use crate::format::record::{RecordKey, State};
+use crate::format::runs::plain_name;
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Reply, Request};
 use crate::shell::records::locking::Outcome;
@@ -161,9 +162,15 @@ impl<R> Reply for Updated<R> {
 }
 
 impl<T: EntityState> Job<T> {
-    /// The name under which it was started.
+    /// The name under which it was started. That of a [run](crate::JobFunction) is the name of its function.
     pub fn name(&self) -> &str {
-        &self.run.attempt.name
+        plain_name(&self.run.attempt.name)
+    }
+
+    /// The id by which others signal or cancel this job, if it is a [run](crate::JobFunction).
+    pub fn run_id(&self) -> Option<&str> {
+        let attempt = &self.run.attempt;
+        attempt.run.as_ref().map(|_| &*attempt.name)
     }
 
     /// The number of this attempt, from 1. It rises with each failure or crash, but not with a move. After a wait or a new result of a step it counts anew.

@@ -245,7 +245,7 @@ impl<T: EntityState> Job<T> {
             let content = shell.records.snapshot(request.owned, &entity).await?;
             let reader = Reader::unlocked(&shell.records, request.owned, &entity, &content);
             reader
-                .job_row(self.name(), &step_row(step))
+                .job_row(&attempt.name, &step_row(step))
                 .await?
                 .as_ref()
                 .map(|stored| self.run.decode_result(stored, None, json::decode_plain))

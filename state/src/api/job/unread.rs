@@ -17,7 +17,7 @@ use crate::types::error::Error;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadSignal {
-    /// The name of the job.
+    /// The [name](crate::Job::name) of the job.
     pub job: String,
     /// The name of the signal or event.
     pub name: String,
@@ -50,6 +50,7 @@ where
             let Some((name, value)) = entity.steps().take_next_unread(&job).await? else {
                 return Ok(Returned::Success(Bytes::new()));
             };
+            let job = crate::format::runs::plain_name(&job).to_owned();
             let signal = UnreadSignal { job, name, value };
             Ok(Returned::without_reply(handler(entity, signal).await))
         })

@@ -80,6 +80,11 @@ impl Attempt {
         Some(self.run.as_ref()?.argument.clone())
     }
 
+    /// The trace context of a run's caller. `None` unless the job is a run.
+    pub fn trace(&self) -> Option<Bytes> {
+        Some(self.run.as_ref()?.trace.clone())
+    }
+
     /// How the child of a step has ended, once a try of that step has begun.
     pub fn child_outcome(&self, step: &str) -> Option<RunOutcome> {
         self.read(|state| state.children.outcome(step))

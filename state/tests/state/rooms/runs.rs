@@ -6,6 +6,7 @@ use funk_state::limits::{MAX_RUN_VALUE_BYTES, MAX_RUNS};
 use funk_state::{
     BoxError, EntityClient, ErrorKind, GiveUp, Job, JobFunction, JobStatus, RetryPolicy, RunError,
 };
+use futures_util::TryStreamExt;
 use futures_util::future::{join, join_all, try_join_all};
 
 use super::steps::{EFFECTS, effect, effects};
@@ -112,7 +113,7 @@ async fn tree(job: Job<Room>, own: Node) -> Result<u64, BoxError> {
 /// A job that needs a value is left alone, so it is kept.
 async fn undo(job: Job<Room>, reason: String) -> Result<(), BoxError> {
     match job.argument::<Node>() {
-        Ok(own) if own.end != End::NeedsValue => {
+        Ok(own) if job.name() == "tree" && own.end != End::NeedsValue => {
             effect(reason);
             post_once(&job, "undo", UNDONE + own.id).await
         }
@@ -458,6 +459,81 @@ fn w35_a_child_that_loses_its_race_compensates_and_can_start_anew() {
         let winners = world.client.run(RACING, "a", &()).timeout(TIMEOUT).await;
         assert_eq!(winners.unwrap(), ["nobody", "child"]);
         assert_eq!(world.peek("b").await.1, [2, UNDONE + 2, 2]);
+    });
+}
+
+#[test]
+fn w35_a_child_that_is_cut_off_compensates_and_one_that_is_called_again_starts_anew() {
+    const TRYING: JobFunction<(), u32> = JobFunction::new("room", "trying");
+    async fn trying(job: Job<Room>, (): ()) -> Result<u32, BoxError> {
+        let endless = job.run("endless", TREE, "c", &node(3, "c").sleeping(FOREVER_MS));
+        let beside = job.step("beside", async |_| {
+            sleep(2_000).await;
+            Ok::<_, BoxError>(())
+        });
+        tokio::select! {
+            biased;
+            ended = endless.into_future() => ended.map(drop)?,
+            ended = beside => ended?,
+        }
+        let (end, mut failures) = (End::GiveUp, 0);
+        for _ in 0..3 {
+            let failing = job.run(
+                "failing",
+                TREE,
+                "b",
+                &Node {
+                    end,
+                    ..node(2, "b")
+                },
+            );
+            failures += u32::from(failing.await.is_err());
+        }
+        job.sleep("pause", Duration::from_secs(10)).await?;
+        Ok(failures)
+    }
+    simulate(async {
+        let kind = || kind().function(TREE, tree).function(TRYING, trying);
+        let world = World::with(move || Entities::builder().kind(kind().on_job_failed(undo))).await;
+        let failures = world.client.run(TRYING, "a", &()).timeout(TIMEOUT).await;
+        assert_eq!(failures.unwrap(), 3);
+        assert_eq!(world.peek("b").await.1, [2, UNDONE + 2].repeat(3));
+        assert_eq!(effects(4).await[0], "its parent has stopped waiting for it");
+    });
+}
+
+#[test]
+fn w34_a_run_has_the_name_of_its_function_and_restarts_itself_by_it() {
+    const AGAIN: JobFunction<u64, (String, u64)> = JobFunction::new("room", "again");
+    async fn again(job: Job<Room>, rounds: u64) -> Result<(String, u64), BoxError> {
+        let round = job.update_once("count", |room| {
+            room.value += 1;
+            if room.value < rounds {
+                room.start_job(job.name());
+            }
+            Ok(room.value)
+        });
+        Ok((job.name().to_owned(), round.await?))
+    }
+    simulate(async {
+        let world = World::with(|| Entities::builder().kind(kind().function(AGAIN, again))).await;
+        let result = world.client.run(AGAIN, "a", &3).await;
+        assert_eq!(result.unwrap(), ("again".to_owned(), 3));
+    });
+}
+
+#[test]
+fn w35_the_timeout_of_a_kept_child_ends_the_wait_and_leaves_the_child_to_the_operator() {
+    simulate(async {
+        let world = World::with(functions).await;
+        let child = Node {
+            timeout_ms: Some(10_000),
+            ..needing_value(node(2, "b"))
+        };
+        let failure = reason(run(&world.client, &node(1, "a").with([child])).await);
+        assert!(failure.ends_with("timed out after 10s"), "{failure}");
+        let kept = world.client.failed_jobs(Some("tree"), Some("room"));
+        assert_eq!(kept.try_collect::<Vec<_>>().await.unwrap().len(), 1);
     });
 }
 

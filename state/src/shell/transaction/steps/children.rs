@@ -8,7 +8,6 @@ use super::origin::Caller;
 use super::runs::decode;
 use super::{Steps, text};
 use crate::engine::jobs::record::Failed;
-use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
 use crate::format::runs::{
     CHILDREN, Child, Family, LOST_ROUND, Message, Parent, Run, RunOutcome, Sweep, child_rows,
@@ -150,10 +149,15 @@ impl Steps<'_> {
         {
             return Ok(false);
         }
+        let errors = attempt.read(|state| state.errors.count(step));
         if let Some(child) = self.view().shared::<Child>(&ended).await? {
-            // A child that its parent's failure or a race has aborted starts anew, as a step that was cut off does.
-            let is_final = |outcome: &RunOutcome| outcome.is_ok() || child.round == family.round;
-            if let Some(outcome) = child.outcome.filter(is_final) {
+            // A child starts anew if the parent has aborted it, or calls its step again after its failure.
+            let is_current = child.round == family.round && child.errors >= errors;
+            if let Some(outcome) = child.outcome.filter(|it| it.is_ok() || is_current) {
+                // The handler of a failure is retried until it succeeds, and so is its child.
+                if outcome.is_err() && attempt.failure.is_some() {
+                    self.put_shared(&ended, None)?;
+                }
                 attempt.update(|state| state.children.note_ended(step, ended, outcome));
                 return Ok(true);
             }
@@ -166,6 +170,7 @@ impl Steps<'_> {
             job: run_name(&invocation.function, step_id),
             token: self.writer.records.node.new_id(),
             round: family.round,
+            errors,
             is_detached: call.is_detached,
             outcome: None,
         };
@@ -173,6 +178,7 @@ impl Steps<'_> {
             token: child.token,
             argument: invocation.argument.clone(),
             policy: invocation.policy,
+            trace: invocation.trace.clone(),
             depth: (attempt.run.as_ref()).map_or(1, |own| own.depth.saturating_add(1)),
             parent: Some(self.address(job, family.id, step_id)),
             ..Run::default()
@@ -249,13 +255,7 @@ impl Steps<'_> {
             Message::Check { job, token, parent } => {
                 let run = self.view().run(&job).await?;
                 if run.is_none_or(|run| run.token != token) {
-                    let (entity, outcome) = (parent.entity.clone(), Err(MISSING.to_owned()));
-                    let ended = Message::Ended {
-                        parent,
-                        token,
-                        outcome,
-                    };
-                    self.send(entity, &ended, Duration::ZERO)?;
+                    self.send_end(parent, token, Err(MISSING.to_owned()))?;
                 }
             }
             Message::Sweep(sweep) => self.sweep(sweep).await?,
@@ -328,25 +328,26 @@ impl Steps<'_> {
         }
     }
 
-    /// Aborts the children that have lost a race. The winner has no open child.
+    /// Aborts the children of steps that have lost a race or were cut off. A step that has ended has no open child.
     pub(super) async fn abort_losers(
         &mut self,
         attempt: &Attempt,
-        race: &PendingWait,
+        steps: &[&str],
+        reason: &str,
     ) -> Result<(), Error> {
         let family = self.family(&attempt.name).await?;
         let Some(family) = family.filter(|_| !mutated(Mutant::LostChildGoesOn)) else {
             return Ok(());
         };
         let seed = self.seed(attempt).await?;
-        for step in race.steps() {
+        for step in steps {
             let step_id = self.id_of_step(attempt, seed.clone(), step).await?;
             let open = child_rows_in(family.id, false) + &step_id;
             let child = self.view().shared::<Child>(&open).await?;
             if let Some(mut child) = child.filter(|child| !child.is_detached) {
                 child.round = LOST_ROUND;
                 self.put_shared(open, Some(text(encode(&child))))?;
-                self.abort(child, "it has lost its race")?;
+                self.abort(child, reason)?;
             }
         }
         Ok(())

@@ -91,6 +91,10 @@ impl Steps<'_> {
                     self.note_failed_update(attempt, &step).await?;
                     self.put_own(attempt, &row, json(&error))?;
                     self.store_order(attempt)?;
+                    if error.is_cut_off {
+                        let (steps, reason) = ([&*step], "its parent has stopped waiting for it");
+                        Box::pin(self.abort_losers(attempt, &steps, reason)).await?;
+                    }
                 }
             }
         }

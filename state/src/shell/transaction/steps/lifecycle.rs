@@ -1,6 +1,9 @@
 //! The changes of a job's name, id and map that need no read (rules W5 and E19).
 
+use std::borrow::Cow;
+
 use super::json;
+use crate::format::runs::function_of;
 use crate::format::steps::{
     OVERDUE, RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row,
 };
@@ -16,6 +19,7 @@ use crate::types::retry::RetryPolicy;
 impl Writer<'_> {
     /// Starts, ensures or cancels a job. If the effect depends on the job's rows, the change is [queued](super::Steps::apply_queued).
     pub(crate) fn change_job(&mut self, job: &str, change: JobChange) {
+        let job = &*self.resolve(job);
         let head = self.content.head();
         let is_known = head.jobs.contains_key(job) || head.kept.contains_key(job);
         if is_known || !self.changes.queued_jobs.is_empty() {
@@ -28,6 +32,13 @@ impl Writer<'_> {
             self.begin_job(job, policy);
             self.note_if_overdue(job);
         }
+    }
+
+    /// In the transaction of a run, the name of its function stands for the run itself, as a job's own name does (rule W34).
+    pub(super) fn resolve<'a>(&self, job: &'a str) -> Cow<'a, str> {
+        let own = (self.changes.attempt).and_then(|id| self.content.head().job_name(id));
+        let own = own.filter(|own| function_of(own) == Some(job));
+        own.map_or(job.into(), |own| own.clone().into())
     }
 
     /// Rule W14: any job may come to be kept, so a new one needs room beside those that are. The head's limits cover an entity without any.

@@ -193,6 +193,7 @@ impl Steps<'_> {
                     tracing::warn!(%node, entity = %self.writer.key, job, "a queued start is dropped, because its job has failed for good and is kept");
                 }
                 self.keep_job(job).await?;
+                Box::pin(self.leave_parent_if_aborted(job)).await?;
             }
             Action::Resume => self.restore_job(job).await?,
             Action::Compensate => unreachable!("`fail_job` has the reason"),
@@ -233,6 +234,7 @@ impl Steps<'_> {
     pub(crate) async fn fail_job(&mut self, job: &str, reason: &str) -> Result<bool, Error> {
         self.writer.records.gateway.check_rows()?;
         self.apply_queued().await?;
+        let job = &*self.writer.resolve(job);
         let action = self.phase(job).await?.on(Order::Abort);
         if action != Action::Compensate {
             return self.carry_out(job, action, None).await.map(|()| false);

@@ -57,7 +57,9 @@ impl Steps<'_> {
             return Ok((Step::Early, None));
         }
         if !attempt.update(|state| state.call_step(name, origin.receiver())) {
-            self.store_notes(attempt, Some(name)).await?;
+            // The attempt may end while a child runs again, and the next one must come to the same call.
+            let retried = origin.child.is_none().then_some(name);
+            self.store_notes(attempt, retried).await?;
         }
         self.store_deadline_once(attempt).await?;
         if caller != Caller::Plain

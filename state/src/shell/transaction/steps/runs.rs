@@ -6,10 +6,11 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{Steps, text};
+use crate::engine::jobs::lifecycle::Phase;
 use crate::format::head::StoredMessage;
 use crate::format::record::{RecordKey, State};
 use crate::format::runs::{
-    Message, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, queued_row, run_row,
+    Message, Parent, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, queued_row, run_row,
 };
 use crate::format::steps::{SHARED_MAP, failure_row, result_row};
 use crate::mutants::{Mutant, mutated};
@@ -116,7 +117,7 @@ impl Steps<'_> {
         self.begin_run(job, &run)
     }
 
-    /// Starts or queues a child. One that exists gets the new address, because its parent was restored to a time before the start.
+    /// Starts or queues a child. One that exists gets the new address: it was kept after an abort, or its parent was restored.
     pub(super) async fn start_child(
         &mut self,
         job: &str,
@@ -133,7 +134,12 @@ impl Steps<'_> {
         }
         if let Some(earlier) = self.view().run(job).await? {
             run.queued_ms = earlier.queued_ms;
-            return self.put_run(job, &run);
+            if run.queued_ms.is_some() || self.phase(job).await? != Phase::Absent {
+                return self.put_run(job, &run);
+            }
+            // It has left its parent, and an operator has retried or discarded it since.
+            let outcome = self.outcome_of_run(job, CANCELLED).await?;
+            return self.report(job, run, outcome);
         }
         let may_get_room = MAX_RUNS + PLACES_PER_DEPTH * usize::from(run.depth) <= MAX_JOBS;
         if may_get_room && !self.has_room_for_run(run.depth) {
@@ -158,16 +164,45 @@ impl Steps<'_> {
         reason: String,
     ) -> Result<(), Error> {
         let run = self.view().run(job).await?;
-        let Some(run) = run.filter(|run| run.token == token) else {
+        let Some(mut run) = run.filter(|run| run.token == token && run.parent.is_some()) else {
             return Ok(());
         };
-        match run.queued_ms {
-            Some(since_ms) => {
-                self.put_shared(queued_row(job, run.depth, since_ms), None)?;
-                self.report(job, run, Err(reason))
-            }
-            None => self.fail_job(job, &reason).await.map(drop),
+        if let Some(since_ms) = run.queued_ms {
+            self.put_shared(queued_row(job, run.depth, since_ms), None)?;
+            return self.report(job, run, Err(reason));
         }
+        self.fail_job(job, &reason).await?;
+        run.aborted = Some(reason);
+        self.put_run(job, &run)?;
+        self.leave_parent_if_aborted(job).await
+    }
+
+    /// A child that is kept stays for the operator. If it is also aborted, as by its timeout, its parent must not wait for that.
+    pub(super) async fn leave_parent_if_aborted(&mut self, job: &str) -> Result<(), Error> {
+        let is_kept = self.writer.content.head().kept.contains_key(job);
+        let Some(mut run) = self.view().run(job).await?.filter(|_| is_kept) else {
+            return Ok(());
+        };
+        let (Some(reason), Some(parent)) = (run.aborted.take(), run.parent.take()) else {
+            return Ok(());
+        };
+        self.put_run(job, &run)?;
+        self.send_end(parent, run.token, Err(reason))
+    }
+
+    pub(super) fn send_end(
+        &mut self,
+        parent: Parent,
+        token: u64,
+        outcome: RunOutcome,
+    ) -> Result<(), Error> {
+        let entity = parent.entity.clone();
+        let ended = Message::Ended {
+            parent,
+            token,
+            outcome,
+        };
+        self.send(entity, &ended, Duration::ZERO)
     }
 
     /// Stores what the handler has returned. A run that has set no result gets `null`.
@@ -210,13 +245,7 @@ impl Steps<'_> {
         if let Some(parent) = run.parent {
             self.writer.remove_shared(&run_row(job));
             self.writer.remove_outcome(job);
-            let entity = parent.entity.clone();
-            let ended = Message::Ended {
-                parent,
-                token,
-                outcome,
-            };
-            return self.send(entity, &ended, Duration::ZERO);
+            return self.send_end(parent, token, outcome);
         }
         if let Err(reason) = outcome {
             self.put_shared(failure_row(job), Some(text(reason)))?;
@@ -245,8 +274,7 @@ impl Steps<'_> {
 
     pub(super) async fn forget_run(&mut self, job: &str, token: u64) -> Result<(), Error> {
         let run = self.view().run(job).await?;
-        let is_kept = self.writer.content.head().kept.contains_key(job);
-        if run.is_some_and(|run| run.token == token) && self.id_of(job).is_none() && !is_kept {
+        if run.is_some_and(|run| run.token == token) && self.phase(job).await? == Phase::Absent {
             self.writer.remove_shared(&run_row(job));
             self.writer.remove_outcome(job);
         }

@@ -51,6 +51,7 @@ impl Steps<'_> {
         self.writer.records.gateway.check_rows()?;
         check_name(signal.source.name())?;
         self.apply_queued().await?;
+        let job = &*self.writer.resolve(job);
         let is_awaited = self.is_awaited(job, &signal.source).await?;
         let phase = match is_awaited {
             // Either phase of a job that waits gives the same result, so this saves a read.

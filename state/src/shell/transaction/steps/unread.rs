@@ -17,6 +17,7 @@ impl Steps<'_> {
     /// That includes those of a kept job. Those that wait for a running job are included only in its own transaction.
     pub(crate) async fn take_unread(&mut self, job: &str) -> Result<Vec<(String, State)>, Error> {
         self.apply_queued().await?;
+        let job = &*self.writer.resolve(job);
         let includes_mailbox = self.id_of(job).is_none() || self.writer.is_run_by(job);
         let (taken, _) = self.take(job, includes_mailbox, SIGNALS_PER_PAGE).await?;
         Ok(taken)

@@ -171,7 +171,8 @@ impl Steps<'_> {
         }
         let is_decided = wait.decide(winner.as_ref(), self.writer.records.node.now_ms());
         if is_decided && stored.as_ref() != Some(&wait.deadline) && wait.steps().next().is_some() {
-            Box::pin(self.abort_losers(attempt, wait)).await?;
+            let steps = Vec::from_iter(wait.steps());
+            Box::pin(self.abort_losers(attempt, &steps, "it has lost its race")).await?;
         }
         if wait.is_race() || winner.is_none() {
             if stored.is_none() {
