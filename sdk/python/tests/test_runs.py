@@ -112,3 +112,7 @@ def test_a_parent_can_handle_the_timeout_of_its_child(key: str) -> None:
 def test_the_child_that_loses_a_race_compensates(key: str) -> None:
     assert books.run_sync(key, "racing", timeout=120) == ["quick", 1]
     assert "undo slow: it has lost its race" in notes(key, 3)
+
+
+def test_a_child_goes_on_while_an_error_of_its_task_group_is_retried(key: str) -> None:
+    assert (books.run_sync(key, "grouped", timeout=120), notes(key, 2)) == (2, ["a b", "beside"])

@@ -77,6 +77,19 @@ async def racing(job: AsyncJob) -> list[Any]:
     return [winner.name, winner.value.words] if winner else []
 
 
+@books.job("grouped")
+async def grouped(job: AsyncJob) -> int:
+    async def flaky(_: str) -> None:
+        await pages.run(job.key, "count", Page("beside"))
+        if job.attempt == 1:
+            raise OSError("the first attempt fails")
+
+    async with asyncio.TaskGroup() as group:
+        child = group.create_task(job.run("child", pages, job.key, "count", Page("a b", 1)))
+        group.create_task(job.step("flaky", flaky))
+    return int(child.result().words)
+
+
 @books.job("retried")
 async def retried(job: AsyncJob, page: Page) -> int:
     async def call(_: str) -> int:

@@ -306,6 +306,50 @@ fn w34_a_caller_that_has_locked_the_entity_of_its_run_gets_an_error_at_once() {
 }
 
 #[test]
+fn w34_a_day_after_its_end_nothing_is_left_of_a_run_and_its_children() {
+    const PARENT: JobFunction<(), String> = JobFunction::new("room", "parent");
+    async fn parent(job: Job<Room>, (): ()) -> Result<String, BoxError> {
+        job.run("child", ECHO, "b", &"x".to_owned()).await
+    }
+    simulate(async {
+        let kind = || kind().function(ECHO, async |_, text| Ok(text));
+        let world =
+            World::with(move || Entities::builder().kind(kind().function(PARENT, parent))).await;
+        let exists = async |key| world.client.get("room", key).await.unwrap().is_some();
+        let id = world.client.run(PARENT, "a", &()).start().await.unwrap();
+        for (hours, has_outcome) in [(23, true), (2, false)] {
+            sleep(5_000).await;
+            for node in world.nodes.values() {
+                let environment = node.cluster.environment();
+                let wanted = environment.wall_nanos() + hours * 3_600_000_000_000;
+                environment.set_wall(0);
+                environment.set_wall(wanted - environment.wall_nanos());
+            }
+            sleep(30_000).await;
+            let outcome = world.client.run_result(PARENT, "a", &id, TIMEOUT).await;
+            assert_eq!(outcome.is_ok(), has_outcome, "{outcome:?}");
+            assert_eq!((exists("a").await, exists("b").await), (has_outcome, false));
+        }
+    });
+}
+
+#[test]
+fn w35_a_child_goes_on_while_its_parent_is_retried() {
+    simulate(async {
+        let world = World::with(functions).await;
+        let parent = Node {
+            attempts: None,
+            ..needing_value(node(1, "a").with([node(2, "b").sleeping(20_000)]))
+        };
+        let id = world.start_tree(&parent).await;
+        sleep(10_000).await;
+        world.change("a", async |mut room| room.value = 1).await;
+        assert_eq!(world.result("a", &id).await.unwrap(), 3);
+        assert_eq!(world.peek("b").await.1, [2]);
+    });
+}
+
+#[test]
 fn w34_parents_cannot_take_the_places_of_their_children() {
     simulate(async {
         let world = World::with(functions).await;
