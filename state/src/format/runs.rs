@@ -137,7 +137,7 @@ pub type RunOutcome = Result<Bytes, String>;
 pub(crate) enum Message {
     Start {
         job: String,
-        run: Run,
+        run: Box<Run>,
         timeout_ms: Option<u64>,
     },
     Ended {
@@ -257,7 +257,7 @@ mod tests {
             (
                 Message::Start {
                     job: job(),
-                    run,
+                    run: Box::new(run),
                     timeout_ms: Some(5),
                 },
                 b"\0\x01j\x07\x01a\0\x02\x01\x01e\x01p\x01\x01i\x01\x03\x01\x01c\0\x01\x04\x01\x01b\x01t\x01\x05",

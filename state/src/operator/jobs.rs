@@ -50,7 +50,7 @@ pub struct JobStatus {
     pub revision: Option<String>,
     /// The job whose [child](crate::Job::run) it is.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub parent: Option<RelatedJob>,
+    pub parent: Option<Box<RelatedJob>>,
     /// How many of its children have not ended.
     pub open_children: u32,
     /// Up to eight of those.
@@ -96,7 +96,7 @@ impl JobStatus {
             failures: report.timer.failures,
             due_ms: report.timer.due_ms,
             last_error: report.last_error,
-            parent: report.relatives.parent.map(RelatedJob::new),
+            parent: report.relatives.parent.map(RelatedJob::new).map(Box::new),
             open_children: report.relatives.open,
             children: Vec::from_iter(report.relatives.children.into_iter().map(RelatedJob::new)),
             limits: report.tickets.into_iter().map(LimitedStep::new).collect(),

@@ -185,7 +185,7 @@ impl Steps<'_> {
         };
         let start = Message::Start {
             job: child.job.clone(),
-            run,
+            run: Box::new(run),
             timeout_ms: call.timeout.map(|timeout| later(0, timeout)),
         };
         family.open += 1;
@@ -250,7 +250,7 @@ impl Steps<'_> {
                 job,
                 run,
                 timeout_ms,
-            } => self.start_child(&job, run, timeout_ms).await?,
+            } => self.start_child(&job, *run, timeout_ms).await?,
             Message::Abort { job, token, reason } => self.abort_child(&job, token, reason).await?,
             Message::Check { job, token, parent } => {
                 let run = self.view().run(&job).await?;
