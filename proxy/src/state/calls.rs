@@ -23,11 +23,11 @@ use percent_encoding::{percent_decode_str, percent_encode};
 use tokio::sync::mpsc;
 
 use super::fault::Fault;
+use super::job_protocol::invocation;
 use super::operation::Operation;
 use super::query::Query;
-use super::reply::Reply;
+use super::reply::{Reply, outcome_json};
 use super::request::{Locking, Program};
-use super::runs::{invocation, outcome_json};
 use super::trace::Trace;
 use super::urls::{self, Call};
 use crate::headers::{CAUSE, KIND};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use funk_state::internal::blob::{
-    Awaited, IfUnread, Plan, Signal, Source, StoredError, checked_limit,
+    Awaited, ChildCall, IfUnread, Invocation, Plan, Signal, Source, StoredError, checked_limit,
 };
 use funk_state::limits::MAX_FAILURE_BYTES;
 use funk_state::{Limit, LimitNumbers, Rate, Retry, RetryPolicy};
@@ -100,7 +101,7 @@ pub(super) fn step(
                 Some(_) if !(reports_errors && has_tries) => {
                     return Err(Fault::invalid("`run` needs `errors=true&tries=true`"));
                 }
-                Some(function) => Some(Box::new(super::runs::child(function, &mut query, body)?)),
+                Some(function) => Some(Box::new(child(function, &mut query, body)?)),
             };
             Step::Begin {
                 name: name(step)?,
@@ -268,4 +269,29 @@ pub(super) fn retry_policy(query: &mut Query<'_>) -> Result<Option<RetryPolicy>,
     let policy = first.into_iter().fold(policy, RetryPolicy::backoff);
     let policy = max.into_iter().fold(policy, RetryPolicy::max_backoff);
     Ok(Some(policy).filter(|policy| *policy != RetryPolicy::default()))
+}
+
+/// The function of the entity that the query names, with the body as its argument.
+pub(super) fn invocation(
+    function: &str,
+    query: &mut Query<'_>,
+    body: Vec<u8>,
+) -> Result<Invocation, Fault> {
+    Ok(Invocation {
+        kind: query.kind()?.as_str().to_owned(),
+        key: query.key()?.into(),
+        function: name(function)?,
+        argument: body.into(),
+        policy: retry_policy(query)?,
+        trace: Bytes::new(),
+    })
+}
+
+fn child(function: &str, query: &mut Query<'_>, body: Vec<u8>) -> Result<ChildCall, Fault> {
+    let seconds = |text| duration(text).ok_or_else(|| Fault::invalid("`timeout` must be seconds"));
+    Ok(ChildCall {
+        invocation: invocation(function, query, body)?,
+        timeout: query.raw("timeout").map(seconds).transpose()?,
+        is_detached: query.parse("detach")? == Some(true),
+    })
 }

@@ -48,7 +48,6 @@ mod query;
 mod rejections;
 mod reply;
 mod request;
-mod runs;
 mod schedules;
 mod serial;
 mod session;

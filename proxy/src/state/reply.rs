@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use funk_state::Position;
 use funk_state::internal::blob::{Attempt, Begun, BlobRef, Calling, Cause};
+use funk_state::{JobOutcome, Position};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::percent_encode;
@@ -40,6 +40,16 @@ pub(super) fn with_body(mut object: Value, body: &[u8]) -> Value {
         Err(_) => object["base64"] = BASE64_STANDARD.encode(body).into(),
     }
     object
+}
+
+/// A job that has `ended` without a result was cancelled, has set none, or does not exist. A run has one unless it does not exist.
+pub(super) fn outcome_json(outcome: JobOutcome<Bytes>) -> Value {
+    match outcome {
+        JobOutcome::Succeeded(result) => with_body(json!({"state": "ended"}), &result),
+        JobOutcome::Failed(reason) => json!({"state": "failed", "reason": reason}),
+        JobOutcome::NoResult => json!({"state": "ended"}),
+        _ => json!({"state": "running"}),
+    }
 }
 
 /// A key or a term as a reply has it.

@@ -12,8 +12,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::operation::{JobOrder, Step};
-use super::reply::{Reply, with_body};
-use super::runs::outcome_json;
+use super::reply::{Reply, outcome_json, with_body};
 use super::trace::{self, Trace};
 
 /// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.

@@ -12,8 +12,7 @@ use tokio::sync::oneshot;
 
 use super::fault::Fault;
 use super::query::{Query, duration, name};
-use super::reply::Reply;
-use super::runs::outcome_json;
+use super::reply::{Reply, outcome_json};
 
 /// How long the outcome of a commit is kept for the program.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
-use crate::types::limits::{MAX_NAME_BYTES, MAX_RUN_VALUE_BYTES};
+use crate::types::limits::{MAX_NAME_BYTES, MAX_ROW_BYTES, MAX_RUN_VALUE_BYTES};
 use crate::types::step_limit::Limit;
 use crate::wire::causes::Cause;
 use crate::wire::encode;
@@ -92,12 +92,11 @@ impl Attempt {
 
     /// Fails the job for good if it cannot have this result.
     pub(crate) fn check_result(&self, result: &State) -> Result<(), Error> {
-        let checked = match self.run {
-            Some(_) => {
-                Error::check_size("its size in bytes", result.data.len(), MAX_RUN_VALUE_BYTES)
-            }
-            None => super::access::check_row(result),
-        };
+        let limit = self
+            .run
+            .as_ref()
+            .map_or(MAX_ROW_BYTES, |_| MAX_RUN_VALUE_BYTES);
+        let checked = Error::check_size("its size in bytes", result.data.len(), limit);
         checked.map_err(|error| self.cannot_store(None, error))
     }
 

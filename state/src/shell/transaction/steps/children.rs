@@ -21,6 +21,7 @@ use crate::shell::transaction::attempt::Attempt;
 use crate::types::error::Error;
 use crate::types::ids::JobId;
 use crate::types::items::Items;
+use crate::types::limits::RUN_OUTCOME_RETENTION;
 use crate::wire::encode;
 use crate::wire::runs::{Invocation, Relatives};
 
@@ -264,9 +265,7 @@ impl Steps<'_> {
                 token,
                 work: None,
             } => self.forget_run(&job, token).await?,
-            forget @ Message::Forget { .. } => {
-                self.send_to_self(&forget, crate::limits::RUN_OUTCOME_RETENTION)?
-            }
+            forget @ Message::Forget { .. } => self.send_to_self(&forget, RUN_OUTCOME_RETENTION)?,
         }
         Ok(None)
     }
