@@ -527,6 +527,8 @@ funk::declare_mutants! {
     NewWaitTakesEvents = "new-wait-takes-events",
     /// A full table of activity drops keys whatever their figures (rule E33).
     TopForgetsBusyKeys = "top-forgets-busy-keys",
+    /// A suspended job takes only the signals of the wait that ends first (rule W8).
+    SuspensionForgetsOtherWaits = "suspension-forgets-other-waits",
     /// The repeat of a request starts its run again (rule W34).
     RetriedRunStartsAgain = "retried-run-starts-again",
     /// A run that is cancelled has an empty result (rule W34).

@@ -86,7 +86,8 @@ pub(super) fn step(
         ("POST", [resource @ ("waits" | "sleeps" | "events" | "races"), own]) => {
             wait(resource, name(own)?, &mut query, &body, now)?
         }
-        ("DELETE", ["waits"]) => Step::AbandonWait,
+        ("DELETE", ["waits"]) => Step::AbandonWait(None),
+        ("DELETE", ["waits", own]) => Step::AbandonWait(Some(name(own)?)),
         ("POST", ["replay"]) => Step::Replay,
         ("POST", ["flush"]) => Step::Flush,
         ("POST", ["suspend"]) => Step::Suspend,

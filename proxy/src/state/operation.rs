@@ -232,7 +232,8 @@ pub(super) enum Step {
         skipped: Option<u32>,
         seen: Option<u32>,
     },
-    AbandonWait,
+    /// Without a name, all pending waits.
+    AbandonWait(Option<String>),
     /// Commits what the job has changed beside a pending step or wait.
     Flush,
     Suspend,

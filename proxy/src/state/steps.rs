@@ -205,7 +205,7 @@ impl Step {
                 };
                 return Ok((reply, turn));
             }
-            Self::AbandonWait => job.abandon_wait(),
+            Self::AbandonWait(name) => job.abandon_wait(name.as_deref()),
             Self::Flush => blob.store_notes(job, false).await?,
             Self::Suspend => return job.suspend().map(|()| (SUSPENDED, None)),
             Self::SetResult(result) => blob.set_result(job, result).await?,

@@ -89,7 +89,6 @@ export class Attempt {
   #limited = 0;
   /** Set while they keep the attempt running. */
   #lingering: NodeJS.Timeout | undefined;
-  #wait: string | undefined;
   /** Set while an `updateOnce` runs. A commit of another branch would take its lock. */
   #update: Promise<void> | undefined;
   /** The last error of each step, the newest last. */
@@ -551,35 +550,35 @@ export class Attempt {
     const path = `${this.#beginWait(resource, name, time)}&seen=${order.seen}`;
     let reply = (this.#canReplay() && this.#replay.wait(resource, name)) || undefined;
     try {
-      this.#due.forget(WAIT);
+      this.#due.forget(WAIT + name);
       reply ??= await this.#send(() => session[this.#holdsChanges(caller) ? 'askAgain' : 'wait'](this.#transactionOf(caller), path, body), cancel);
       for (let isDecided; reply.status === PENDING || reply.status === EARLY; ) {
-        await (reply.status === EARLY ? sleep(EARLY_MS) : this.#idle(WAIT, caller, cancel, (isDecided ??= start?.())));
+        await (reply.status === EARLY ? sleep(EARLY_MS) : this.#idle(WAIT + name, caller, cancel, (isDecided ??= start?.())));
         if (!caller) await this.#beforeAskingAgain();
         if (this.#failure) throw ENDED;
-        this.#due.forget(WAIT);
+        this.#due.forget(WAIT + name);
         reply = await this.#send(() => session.askAgain(this.#transactionOf(caller), path, body), cancel);
       }
     } catch (error) {
-      if (error !== ENDED && reply) this.#send(() => session.abandonWait()).catch(() => {});
+      if (error !== ENDED && reply) this.#send(() => session.abandonWait(name)).catch(() => {});
       throw error;
     } finally {
-      this.#wait = undefined;
+      this.#due.waits.delete(WAIT + name);
     }
     this.#replay.noteEnded(resource, name);
     order.turn = reply.turn;
     return reply;
   }
 
-  /** Makes this the attempt's one wait, and returns its path. */
+  /** Opens a wait, and returns its path. */
   #beginWait(resource: string, name: string, time: () => string | undefined): string {
     try {
-      if (this.#wait !== undefined) {
-        throw excuse(new TypeError(`the job waits for "${this.#wait}" and "${name}" at once; use job.race() for the first of them, or wait for one after the other`));
+      if (this.#due.waits.has(WAIT + name)) {
+        throw excuse(new TypeError(`the job waits for "${name}" twice at once; give each wait its own name, and take the events of one name in one branch`));
       }
       const misuse = this.#replay.misuse(resource, name);
       if (misuse) throw misuse;
-      this.#wait = name;
+      this.#due.waits.add(WAIT + name);
       this.#permits?.take(name);
       const parameters = [time(), this.setup.hasReplay && resource === 'events' && `skip=${this.#replay.eventCount(name)}`, 'poll=true'].filter(Boolean).join('&');
       return `${this.path(resource, name)}?${parameters}`;

@@ -1,15 +1,17 @@
-// Tells the pending steps and the pending wait of an attempt when to ask again, while other steps keep it running (rule W8).
+// Tells the pending steps and waits of an attempt when to ask again, while other steps keep it running (rule W8).
 import { setTimeout as sleep } from 'node:timers/promises';
 import { request } from './protocol.js';
 
 /** How often they ask after a request for the due ones has failed. */
 const POLL_INTERVAL_MS = 100;
-/** Stands for the wait. No step has this name. */
-export const WAIT = '';
+/** Precedes the name of a wait. No step has it in its name. */
+export const WAIT = ' ';
 
 export class Due {
   /** The proxy may name one before its reply 205 has arrived. */
   readonly #names = new Set<string>();
+  /** The open waits, each after `WAIT`. The proxy does not say which of them is due, so all ask again. */
+  readonly waits = new Set<string>();
   #watcher: AbortController | undefined;
   #hasFailed = false;
 
@@ -48,7 +50,7 @@ export class Due {
     if (this.#hasFailed) return sleep(POLL_INTERVAL_MS, undefined, { ref: false }).then(this.pending);
     try {
       const { wait, steps } = JSON.parse((await request('GET', `${this.url}/due`, { signal })).text) as { wait: boolean; steps: string[] };
-      return wait ? [WAIT, ...steps] : steps;
+      return wait ? [...this.waits, ...steps] : steps;
     } catch {
       // Names may be lost. If the attempt cannot continue, its next request says why.
       this.#hasFailed = true;

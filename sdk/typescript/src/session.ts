@@ -339,9 +339,9 @@ export class Session {
     return this.#end(this.own, 'commit', operation('POST', '/flush'));
   }
 
-  /** Gives the pending wait up. */
-  abandonWait(): Promise<Reply> {
-    return this.#commitSent(this.own, operation('DELETE', '/waits'), COMMIT);
+  /** Gives a pending wait up. */
+  abandonWait(name: string): Promise<Reply> {
+    return this.#commitSent(this.own, operation('DELETE', `/waits/${name}`), COMMIT);
   }
 
   /** Gives up the place of a step, or its turn in the queue. The open transaction stays as it is. */

@@ -340,6 +340,9 @@ pub(crate) struct Deadline {
     pub(crate) sources: Vec<Source>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) winner: Option<Source>,
+    /// While the entity's record names this wait: the sources of the job's other waits.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) beside: Vec<Source>,
 }
 
 /// What a job waits for.

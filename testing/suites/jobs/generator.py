@@ -41,6 +41,7 @@ class Generator:
         self.has_effects = not self.may_edit or self.chance(0.5)
         self.edited_releases = [self.random.choice(RELEASES)] if self.has_effects else RELEASES
         self.is_in_branch = self.is_in_handler = self.has_choice = self.has_unawaited = False
+        self.takes_events = True
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share
@@ -137,10 +138,13 @@ class Generator:
         return {"op": "catch", "body": [step], "handler": [refund] if self.chance(0.4) else self.block(2, depth - 1), "raises": True}
 
     def parallel(self, depth: int, may_wait: bool) -> Json:
-        was_in_branch, self.is_in_branch = self.is_in_branch, True
-        # A job has one wait at a time.
-        branches = [self.block(2, depth - 1, False, may_wait and not index) for index in range(self.random.randint(2, 3))]
-        self.is_in_branch = was_in_branch
+        was_in_branch, took_events, self.is_in_branch = self.is_in_branch, self.takes_events, True
+        branches = []
+        for index in range(self.random.randint(2, 3)):
+            # Two waits of one name cannot be pending at once. The last release has one wait at a time.
+            self.takes_events = took_events and not index
+            branches.append(self.block(2, depth - 1, False, may_wait and not (index and (self.released.owner or self.released.sdk))))
+        self.is_in_branch, self.takes_events = was_in_branch, took_events
         return {"op": "parallel", "branches": branches, **({"group": True} if self.chance(0.5) else {})}
 
     def beside(self, may_wait: bool) -> Block:
@@ -197,11 +201,11 @@ class Generator:
 
     def wait(self, sort: str, depth: int, is_alone: bool) -> Block:
         unused = [name for name in self.signals if name not in self.awaited]
-        if sort == "race":
-            wait = self.race()
-        elif sort == "wait" and unused:
-            wait = {"op": "wait", "name": self.random.choice(unused)}
+        if sort == "wait" and unused:
+            wait: Json = {"op": "wait", "name": self.random.choice(unused)}
             self.awaited.add(wait["name"])
+        elif sort == "race" or not self.takes_events:
+            wait = self.race()
         else:
             wait = {"op": "event", "name": self.random.choice(self.events)}
         wait |= self.timeout(0.55)

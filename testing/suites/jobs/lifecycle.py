@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from .history import Call, History, Violation
+from .history import Attempt, Call, History, Violation
 from .scenario import KINDS, WAITS, Json, Released
 
 # The events that concern this model, apart from those of waits.
@@ -326,13 +326,18 @@ class Lifecycle:
         return any("attempts" in step for step in call.steps) or self.history.may_have_acted_on(call)
 
     def _blocks(self, state: State, call: Call) -> bool:
-        """Whether nothing but a further order can end this wait, and its attempt does nothing else."""
+        """Whether nothing but a further order can end this wait."""
         hanging = {each.step["name"] for each in call.tries if each.how == "hang" and "timeout" not in each.step}
         is_open = not any(decision[:3] == _identity(call) for decision in state.decisions)
         winners = {decision.winner for after in _decide(state, call) for decision in after.decisions - state.decisions}
-        return is_open and winners <= hanging and all(other is call or other.outcome or other.operation.get("unawaited") for other in call.attempt.calls)
+        return is_open and winners <= hanging
+
+    def _rests(self, state: State, attempt: Attempt) -> bool:
+        """Whether all branches of the attempt are blocked by waits."""
+        unfinished = (call for call in attempt.calls if not (call.outcome or call.operation.get("unawaited")))
+        return all(call in state.pending and self._blocks(state, call) for call in unfinished)
 
     def resting_states(self, stopped_scopes: set[str | None]) -> list[State]:
         """The possible states in which nothing has to happen."""
         handed_back = (state for state in self.states if not (self.kind.handles_unread and state.left))
-        return [state for state in handed_back if not state.has_job or state.scope in stopped_scopes - {None} or any(self._blocks(state, call) for call in state.pending)]
+        return [state for state in handed_back if not state.has_job or state.scope in stopped_scopes - {None} or any(self._blocks(state, call) and self._rests(state, call.attempt) for call in state.pending)]

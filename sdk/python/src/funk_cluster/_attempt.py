@@ -93,10 +93,9 @@ class Attempt:
         self._permit: Permit | None = None
         self._branches = Branches()
         self._order = Order(lambda: self._branches.is_turn_wanted, lambda: bool(self.error))
-        # Guards the names of the steps and of the wait that have begun and not ended.
+        # Guards the names of the steps and waits that have begun and not ended.
         self._lock = threading.RLock()
         self._steps: set[str] = set()
-        self._wait: str | None = None
         # Those of the steps that have a limit, and until when they keep the attempt running.
         self._limited: set[str] = set()
         self._lingers_until = 0.0
@@ -313,7 +312,7 @@ class Attempt:
     async def _suspend_if(self, is_idle: Callable[[], bool]) -> None:
         session = self._session
         async with self._branches.turn():
-            if not is_idle() or self.error:
+            if not is_idle() or self.error or session.is_waiting:
                 return
             await self._send(session, session.commit_with(operation("POST", "/suspend")))
             session.is_waiting = True
@@ -571,14 +570,14 @@ class Attempt:
             self._replay.check_unused(resource, name)
             skip = self._replay.event_counts.get(name) if resource == "events" and self._replay.has_pages else None
             path = named(resource, name) + query({"after": after, "skip": skip, "poll": "true", "seen": call.seen})
-            if self._wait is not None:
-                advice = "use race() for the first of them, or wait for one after the other"
-                raise FunkError(EXCUSED, f"the job waits for {self._wait!r} and {name!r} at once; {advice}")
+            if WAIT + name in self._due.waits:
+                advice = "give each wait its own name, and take the events of one name in one branch"
+                raise FunkError(EXCUSED, f"the job waits for {name!r} twice at once; {advice}")
             if self._branches.is_turn_free and session.current.is_settled and (replayed := self._replay.take_wait(resource, name)):
                 self._replay.note_ended(resource, name)
                 call.turn = replayed.turn
                 return None if replayed.has_timed_out else replayed.data
-            self._wait = name
+            self._due.waits.add(WAIT + name)
         try:
             # The callbacks of `after_commit` may use the entity, which they cannot once the job waits.
             if session.current.has_callbacks:
@@ -587,15 +586,15 @@ class Attempt:
             async with self._turn_at_rest():
                 reply = await self._commit(call, path, body)
             while reply["status"] in (PENDING, EARLY):
-                await (self._await_other_branches() if reply["status"] == EARLY else self._idle(WAIT, is_due := is_due or start()))
+                await (self._await_other_branches() if reply["status"] == EARLY else self._idle(WAIT + name, is_due := is_due or start()))
                 reply = await self._commit(call, path, body, is_repeated=True)
         except (asyncio.CancelledError, FunkError):
             # It was cancelled or abandoned. The proxy may have counted an event that this wait has not returned.
             self._replay.stop()
-            session.cancellations.append(operation("DELETE", "/waits"))
+            session.cancellations.append(operation("DELETE", named("waits", name)))
             raise
         finally:
-            self._wait = None
+            self._due.waits.remove(WAIT + name)
         if reply["status"] == WAITING:
             session.is_waiting = True
             raise Suspended

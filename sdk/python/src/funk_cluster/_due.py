@@ -9,14 +9,16 @@ from ._session import Session
 from ._tasks import spawn
 from ._wire import FunkError
 
-# Stands for the attempt's wait. No step has this name.
-WAIT = ""
+# Precedes the name of a wait. No step has it in its name.
+WAIT = " "
 
 
 class Due:
     def __init__(self, session: Session, on_change: Callable[[Iterable[str]], None], on_error: Callable[[FunkError], None]) -> None:
         # What the proxy has named, and has not asked again since.
         self.names: set[str] = set()
+        # The open waits, each after `WAIT`. The proxy does not say which of them is due, so all ask again.
+        self.waits: set[str] = set()
         self.is_closed = False
         self._session, self._on_change, self._on_error = session, on_change, on_error
         self._lock = threading.Lock()
@@ -32,7 +34,7 @@ class Due:
         names: list[str] = []
         try:
             due = await _wire.arun(self._session.read_due())
-            names = [*due["steps"], *[WAIT] * due["wait"]]
+            names = [*due["steps"], *(self.waits.copy() if due["wait"] else ())]
         except FunkError as error:
             self.is_closed = True
             self._on_error(error)

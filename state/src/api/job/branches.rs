@@ -32,7 +32,7 @@ struct State {
     open: usize,
     pending: usize,
     steps: BTreeSet<String>,
-    wait: Option<String>,
+    waits: BTreeSet<String>,
     error: Option<String>,
 }
 
@@ -74,18 +74,13 @@ impl Branches {
         })
     }
 
-    /// Counts a wait, or fails with the name of the one that is open.
-    pub(super) fn open_wait(&self, name: &str) -> Result<impl Send + Sync, String> {
-        let mut other = None;
-        self.0
-            .send_modify(|state| other = state.wait.replace(name.to_owned()));
-        match other {
-            Some(other) => Err(other),
-            None => Ok((
-                self.open(),
-                OnDrop(|| self.0.send_modify(|state| state.wait = None)),
-            )),
-        }
+    /// Counts a wait. `None` if one of this name is open.
+    pub(super) fn open_wait<'a>(&'a self, name: &'a str) -> Option<impl Send + Sync> {
+        let is_new = self
+            .0
+            .send_if_modified(|state| state.waits.insert(name.to_owned()));
+        let close = || self.0.send_modify(|state| _ = state.waits.remove(name));
+        is_new.then(|| (self.open(), OnDrop(close)))
     }
 
     /// Counts an open operation as pending until it is `due`. If all are pending, the attempt ends before that.

@@ -381,7 +381,7 @@ impl Run {
                     continue;
                 }
                 Step::Pending => {
-                    self.pause(Some(name)).await;
+                    self.pause(|state| state.step_due_ms(name)).await;
                     continue;
                 }
             };

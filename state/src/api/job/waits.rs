@@ -15,6 +15,7 @@ use super::options::{StepOptions, StepTry};
 use super::turns::Turn;
 use super::{Job, Run, VERSION, decode};
 use crate::api::kind::{BoxError, EntityState};
+use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::position::Effects;
 use crate::format::record::State;
 use crate::format::steps::Source;
@@ -42,7 +43,7 @@ impl Named {
     }
 }
 
-/// A job has one wait at a time. A second one beside it ends the attempt with an error: use a [`race`](Self::race).
+/// Branches of a job can wait at the same time, each under a name of its own. For the first of several, use a [`race`](Self::race).
 ///
 /// If a wait has no outcome and no step runs, **the job's future is dropped**. The job then holds no task and no place, and later starts
 /// again from its first line. A timeout counts from the first attempt that gets there. Pass `Duration::MAX` for none.
@@ -300,9 +301,9 @@ impl Run {
         self.branches.abort(error.to_string()).await
     }
 
-    /// Returns when the pending wait, or with a name that step, should ask again.
-    pub(super) async fn pause(&self, step: Option<&str>) {
-        let due = self.attempt.until_due(|state| state.due_ms(step));
+    /// Returns when a pending step or wait should ask again.
+    pub(super) async fn pause(&self, due_ms: impl Fn(&AttemptState) -> u64) {
+        let due = self.attempt.until_due(due_ms);
         self.branches.pause(due).await;
     }
 
@@ -322,12 +323,12 @@ impl Run {
         let opened = self
             .branches
             .open_wait(name)
-            .map_err(|first| self.attempt.second_wait(&first, name));
+            .ok_or_else(|| self.attempt.second_wait(name));
         let _open = self.or_abort(opened).await;
         if let Some(waited) = Box::pin(self.replayed_wait(name, &awaited)).await {
             return Ok(waited);
         }
-        let _pending = OnDrop(|| self.attempt.abandon_wait());
+        let _pending = OnDrop(|| self.attempt.abandon_wait(Some(name)));
         let until_ms = crate::later(self.shell.node.now_ms(), timeout);
         let mut waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
         while matches!(waited.0, Waited::Early) {
@@ -339,7 +340,7 @@ impl Run {
                 tokio::select! {
                     biased;
                     () = is_due.notified() => {}
-                    () = self.pause(None) => {}
+                    () = self.pause(|state| state.wait_due_ms(name)) => {}
                 }
                 waited = Box::pin(self.poll(name, &awaited, until_ms, origin)).await;
             }

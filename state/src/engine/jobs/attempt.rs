@@ -36,11 +36,18 @@ impl<T> Pending<T> {
     }
 }
 
+/// A pending wait, sleep or race.
+struct OpenWait {
+    pending: Pending<PendingWait>,
+    /// The step of a race that has failed first.
+    first_failure: Option<String>,
+}
+
 /// What should ask again.
 #[derive(Default, PartialEq, Eq, Debug)]
 #[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
 pub struct Due {
-    /// Whether the pending wait should.
+    /// Whether a pending wait should.
     pub wait: bool,
     /// The steps whose retries are due, or that a limit has admitted.
     pub steps: Vec<String>,
@@ -63,8 +70,8 @@ pub(crate) struct AttemptState {
     /// Whether the program says which turns its calls have seen. Otherwise it never acts on an error (rule W6).
     reports_seen: bool,
     seen_by_call: Option<u32>,
-    /// The latest race that a step has decided, and that step.
-    winner: Option<(String, String)>,
+    /// The step that has decided each race.
+    winners: BTreeMap<String, String>,
     pub(crate) places: Places,
     pub(crate) children: Children,
     pub(crate) tracker: Tracker,
@@ -75,9 +82,8 @@ pub(crate) struct AttemptState {
     backoffs: BTreeMap<String, Pending<Begun>>,
     /// Whether the program may begin a step by itself, or has done so (rule W18).
     has_permit: bool,
-    wait: Option<Pending<PendingWait>>,
-    /// The step of the pending race that has failed first.
-    first_failure: Option<String>,
+    /// By the names that the program has given them.
+    waits: BTreeMap<String, OpenWait>,
     /// The other steps of a race that one has failed. Their errors are not kept, so that the race replays only the first.
     losers: BTreeSet<String>,
     /// The steps of all races that have been pending.
@@ -152,7 +158,7 @@ impl AttemptState {
 impl AttemptState {
     /// The program calls a step. Returns whether it only asks again, which does not mean that the job has gone on.
     pub(crate) fn call_step(&mut self, step: &str, receiver: Option<Receiver>) -> bool {
-        match receiver.or(self.races(step).then_some(Receiver::Other)) {
+        match receiver.or(self.race_of(step).map(|_| Receiver::Other)) {
             Some(receiver) => self.receivers.insert(step.to_owned(), receiver),
             None => self.receivers.remove(step),
         };
@@ -287,7 +293,7 @@ impl AttemptState {
     pub(crate) fn permit_after(&mut self, step: &str) -> bool {
         let is_alone = self.running.keys().all(|own| own == step)
             && self.backoffs.is_empty()
-            && self.wait.is_none();
+            && self.waits.is_empty();
         // The program could begin a loser again, whose outcome would then be refused.
         let permits =
             is_alone && self.receivers.is_empty() && self.errors.is_empty() && !self.has_unstored();
@@ -323,7 +329,7 @@ impl AttemptState {
     #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub(crate) fn reopen_step(&mut self, step: &str) {
         self.used.remove(step);
-        self.winner.take_if(|(_, winner)| winner == step);
+        self.winners.retain(|_, winner| winner != step);
         self.places.release_unknown(step);
         self.last_step = Some(step.to_owned());
     }
@@ -361,24 +367,24 @@ impl AttemptState {
         }
     }
 
-    /// Whether the pending race has this step.
-    fn races(&self, step: &str) -> bool {
-        self.wait()
-            .is_some_and(|wait| wait.steps().any(|own| own == step))
+    /// The pending race that has this step.
+    fn race_of(&self, step: &str) -> Option<&PendingWait> {
+        let has_step = |wait: &&PendingWait| wait.steps().any(|own| own == step);
+        self.is_raced(step).then(|| self.waits().find(has_step))?
     }
 
-    /// The first outcome of one of its steps decides the pending race.
+    /// The first outcome of one of its steps decides a pending race.
     fn decide_race(&mut self, step: &str) {
-        if self.winner.is_none() && self.races(step) {
-            self.winner = self.wait().map(|wait| (wait.name.clone(), step.to_owned()));
+        if let Some(race) = self.race_of(step).map(|race| race.given.clone()) {
+            self.winners.entry(race).or_insert_with(|| step.to_owned());
         }
     }
 
     /// Whether this race is over, or another step has decided it.
     pub(crate) fn has_lost(&self, race: &str, step: &str) -> bool {
-        match &self.winner {
-            Some((own, winner)) if own == race => winner != step,
-            _ => self.wait().is_none_or(|wait| wait.name != race),
+        match self.winners.get(race) {
+            Some(winner) => winner != step,
+            None => !self.waits.contains_key(race),
         }
     }
 
@@ -387,14 +393,13 @@ impl AttemptState {
         matches!(self.receivers.get(step), Some(Receiver::Race(race)) if self.has_lost(race, step))
     }
 
-    /// Notes the first error in the pending race. Returns whether this step has lost to an earlier one.
+    /// Notes the first error in a pending race. Returns whether this step has lost to an earlier one.
     fn lose_race_to_error(&mut self, step: &str) -> bool {
         self.backoffs.remove(step);
-        if let Some(Pending { what: wait, .. }) = &self.wait
-            && wait.steps().any(|own| own == step)
-        {
-            let first = self.first_failure.get_or_insert_with(|| step.to_owned());
-            let others = wait.steps().filter(|other| other != first);
+        let race = self.race_of(step).map(|race| race.given.clone());
+        if let Some(race) = race.and_then(|race| self.waits.get_mut(&race)) {
+            let first = race.first_failure.get_or_insert_with(|| step.to_owned());
+            let others = race.pending.what.steps().filter(|other| other != first);
             self.losers.extend(others.map(str::to_owned));
         }
         let has_lost = self.losers.contains(step);
@@ -415,7 +420,7 @@ impl AttemptState {
 
     /// Whether a step or a wait is running or pending.
     pub(crate) fn is_busy(&self) -> bool {
-        self.has_begun_tries() || !self.backoffs.is_empty() || self.wait.is_some()
+        self.has_begun_tries() || !self.backoffs.is_empty() || !self.waits.is_empty()
     }
 
     /// Whether a race has started the step. A loser may still ask to begin after the race has ended.
@@ -440,38 +445,48 @@ impl AttemptState {
 
 /// Waits.
 impl AttemptState {
-    pub(crate) fn wait(&self) -> Option<&PendingWait> {
-        self.wait.as_ref().map(|wait| &wait.what)
+    /// The pending wait that the program has given this name.
+    pub(crate) fn wait(&self, given: &str) -> Option<&PendingWait> {
+        Some(&self.waits.get(given)?.pending.what)
     }
 
-    pub(crate) fn first_failure(&self) -> Option<&str> {
-        self.first_failure.as_deref()
+    pub(crate) fn waits(&self) -> impl ExactSizeIterator<Item = &PendingWait> {
+        self.waits.values().map(|wait| &wait.pending.what)
+    }
+
+    pub(crate) fn first_failure(&self, race: &str) -> Option<&str> {
+        self.waits.get(race)?.first_failure.as_deref()
     }
 
     /// The wait has no outcome yet.
     pub(crate) fn keep_waiting(&mut self, wait: PendingWait) {
-        debug_assert!(
-            self.wait().is_none_or(|own| own.name == wait.name),
-            "W8: an attempt has one wait at a time"
-        );
-        if self.wait.is_none() {
-            self.winner = None;
+        let (given, due_ms) = (wait.given.clone(), wait.deadline.until_ms);
+        let earlier = self.waits.remove(&given);
+        if earlier.is_none() {
+            self.winners.remove(&given);
         }
         self.raced.extend(wait.steps().map(str::to_owned));
-        let due_ms = wait.deadline.until_ms;
-        self.wait = Some(Pending::new(wait, due_ms));
+        let wait = OpenWait {
+            pending: Pending::new(wait, due_ms),
+            first_failure: earlier.and_then(|earlier| earlier.first_failure),
+        };
+        self.waits.insert(given, wait);
     }
 
     /// A wait yields its outcome, which may be that of the step `winner`. Returns its turn, if it `has_turn`.
     pub(crate) fn finish_wait(
         &mut self,
-        wait: &str,
+        wait: &PendingWait,
         winner: Option<&str>,
         has_turn: bool,
     ) -> Option<u32> {
-        let is_new_error = winner.is_some() && winner == self.first_failure();
-        self.winner = winner.map(|step| (wait.to_owned(), step.to_owned()));
-        self.end_wait(winner);
+        let (given, wait) = (&wait.given, &wait.name);
+        let is_new_error = winner.is_some() && winner == self.first_failure(given);
+        match winner {
+            Some(step) => self.winners.insert(given.clone(), step.to_owned()),
+            None => self.winners.remove(given),
+        };
+        self.end_wait(given, winner);
         // A race that a step has failed may run again, so the step's error names that outcome.
         match winner.filter(|_| !self.is_used(wait)) {
             _ if !has_turn => None,
@@ -491,13 +506,19 @@ impl AttemptState {
     }
 
     /// The wait has an outcome, or the attempt ends for it. The steps of a race no longer count, except for its `winner`.
-    pub(crate) fn end_wait(&mut self, winner: Option<&str>) -> Option<PendingWait> {
-        self.first_failure = None;
-        let wait = self.wait.take()?.what;
+    fn end_wait(&mut self, given: &str, winner: Option<&str>) -> Option<PendingWait> {
+        let wait = self.waits.remove(given)?.pending.what;
         for loser in wait.steps().filter(|step| Some(*step) != winner) {
             self.drop_loser(loser);
         }
         Some(wait)
+    }
+
+    /// Ends all pending waits, and returns them.
+    pub(crate) fn end_waits(&mut self) -> Vec<PendingWait> {
+        let names = Vec::from_iter(self.waits.keys().cloned());
+        let ended = names.iter().filter_map(|given| self.end_wait(given, None));
+        ended.collect()
     }
 
     /// A step of a race neither runs nor waits any longer.
@@ -507,33 +528,40 @@ impl AttemptState {
         self.backoffs.remove(step);
     }
 
-    /// The program no longer waits for the outcome. It also stops waiting when it is suspended, which must leave the wait.
-    pub(crate) fn abandon_wait(&mut self) {
-        if !self.is_suspended {
-            self.end_wait(None);
+    /// The program no longer waits for the outcome of this wait, or of any. It also stops waiting when it is suspended, which must leave the waits.
+    pub(crate) fn abandon_wait(&mut self, given: Option<&str>) {
+        match given {
+            _ if self.is_suspended => {}
+            Some(given) => _ = self.end_wait(given, None),
+            None => _ = self.end_waits(),
         }
     }
 
-    /// A signal or an event for the pending wait has arrived.
-    pub(crate) fn wake_wait(&mut self) {
-        if let Some(wait) = &mut self.wait {
-            wait.due_ms = 0;
+    /// The pending waits for which the function holds should ask again, because a signal or an event has arrived.
+    pub(crate) fn wake_waits(&mut self, has_arrived: impl Fn(&PendingWait) -> bool) {
+        for wait in self.waits.values_mut() {
+            if has_arrived(&wait.pending.what) {
+                wait.pending.due_ms = 0;
+            }
         }
     }
 
-    /// When the pending wait, or with a name that step, should ask again. At once if it is not pending.
-    pub(crate) fn due_ms(&self, step: Option<&str>) -> u64 {
-        match step {
-            Some(step) => self.backoffs.get(step).map_or(0, |it| it.due_ms),
-            None => self.wait.as_ref().map_or(0, |it| it.due_ms),
-        }
+    /// When this step should ask again. At once if it is not pending.
+    pub(crate) fn step_due_ms(&self, step: &str) -> u64 {
+        self.backoffs.get(step).map_or(0, |it| it.due_ms)
+    }
+
+    /// The same for a wait.
+    pub(crate) fn wait_due_ms(&self, given: &str) -> u64 {
+        self.waits.get(given).map_or(0, |it| it.pending.due_ms)
     }
 
     /// When [`announce`](Self::announce) next has something.
     #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "for the proxy"))]
     pub(crate) fn next_announcement_ms(&self) -> u64 {
         let backoffs = self.backoffs.values().filter(|it| !it.is_announced);
-        let wait = self.wait.iter().filter(|it| !it.is_announced);
+        let wait = self.waits.values().map(|it| &it.pending);
+        let wait = wait.filter(|it| !it.is_announced);
         let times = backoffs.map(|it| it.due_ms).chain(wait.map(|it| it.due_ms));
         times.min().unwrap_or(u64::MAX)
     }
@@ -545,7 +573,8 @@ impl AttemptState {
         let due = steps.filter_map(|(step, it)| it.announce(now_ms).then(|| step.clone()));
         Due {
             steps: due.collect(),
-            wait: self.wait.as_mut().is_some_and(|it| it.announce(now_ms)),
+            wait: (self.waits.values_mut())
+                .fold(false, |any, it| it.pending.announce(now_ms) || any),
         }
     }
 }
@@ -554,7 +583,7 @@ impl AttemptState {
 impl AttemptState {
     /// Makes the handler's success mean that all its branches wait, and not that the job has ended.
     pub(crate) fn suspend(&mut self) -> Result<(), Error> {
-        if self.wait.is_none() && self.backoffs.is_empty() {
+        if self.waits.is_empty() && self.backoffs.is_empty() {
             return Err(Error::invalid(
                 "the job cannot be suspended, because no wait and no retry of a step is pending",
             ));
@@ -629,7 +658,9 @@ mod tests {
         let mut state = AttemptState::default();
         let sources = ["a", "b"].map(|step| Source::Step(step.to_owned())).into();
         state.keep_waiting(PendingWait {
+            given: "race".to_owned(),
             name: "race".to_owned(),
+            is_stored: false,
             takes_signal: false,
             deadline: Deadline {
                 until_ms: 50,
@@ -647,7 +678,7 @@ mod tests {
         let mut state = racing();
         state.fail_step("b", error());
         state.fail_step("a", error());
-        assert_eq!(state.first_failure(), Some("b"));
+        assert_eq!(state.first_failure("race"), Some("b"));
         let unstored = Vec::from_iter(state.errors.unstored().keys().cloned());
         assert_eq!(unstored, [("b".to_owned(), 0)]);
         assert_eq!(*state.errors.uncounted(), [("b".to_owned(), 3)].into());
@@ -656,7 +687,7 @@ mod tests {
     #[test]
     fn w26_a_loser_that_begins_after_its_race_still_belongs_to_it() {
         let mut state = racing();
-        state.end_wait(Some("a"));
+        state.end_wait("race", Some("a"));
         assert!(state.is_raced("b") && !state.is_raced("c"));
     }
 
@@ -692,9 +723,9 @@ mod tests {
         assert_eq!(state.announce(19), Due::default());
         assert_eq!(state.announce(20).steps, ["a"]);
         assert_eq!(state.next_announcement_ms(), 50);
-        state.wake_wait();
+        state.wake_waits(|_| true);
         assert!(state.announce(20).wait && !state.announce(99).wait);
-        state.end_wait(None);
+        state.end_waits();
         assert!(!state.has_running_tries() && state.suspend().is_err());
     }
 }

@@ -6,7 +6,12 @@ use crate::mutants::{Mutant, mutated};
 /// A wait that an attempt has reached.
 #[derive(Clone)]
 pub(crate) struct PendingWait {
+    /// The name that the program has given it. An attempt has one wait of that name at a time.
+    pub(crate) given: String,
+    /// The name of its row. That of a wait for an event has the event's number.
     pub(crate) name: String,
+    /// Whether the store is known to have its deadline.
+    pub(crate) is_stored: bool,
     /// Whether the signal of that name ends it. Otherwise the deadline has its sources.
     pub(crate) takes_signal: bool,
     pub(crate) deadline: Deadline,

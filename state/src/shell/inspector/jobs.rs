@@ -21,6 +21,7 @@ use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
+use crate::types::limits::MAX_RACE_SOURCES;
 use crate::wire::{JobRepair, JobReport, encode};
 
 /// What a job must be, or a repair leaves it alone.
@@ -111,9 +112,13 @@ impl Inspector {
             if let Some(wait) = &mut report.wait {
                 let row = wait_row(&wait.name);
                 match reader.job_json::<Deadline>(name, &row).await? {
-                    Some(Deadline { sources, .. }) if !sources.is_empty() => {
+                    Some(Deadline {
+                        sources, beside, ..
+                    }) if sources.len() + beside.len() > 0 => {
+                        let own = wait.takes_signal.then_some(&*wait.name).into_iter();
+                        let names = own.chain(sources.iter().chain(&beside).map(Source::name));
+                        wait.name = Vec::from_iter(names.take(MAX_RACE_SOURCES)).join(" or ");
                         wait.takes_signal = true;
-                        wait.name = Vec::from_iter(sources.iter().map(Source::name)).join(" or ");
                     }
                     // Only steps are pending, so this is no sleep.
                     None if !report.tickets.is_empty() || report.relatives.open > 0 => {

@@ -17,6 +17,7 @@ use crate::engine::inbox::Duty;
 use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::position::{Effects, Tracker};
 use crate::engine::jobs::record::{Failed, JobRecord};
+use crate::engine::jobs::waits::PendingWait;
 use crate::engine::schedule::Class;
 use crate::format::key_type::KeyType;
 use crate::format::keys::last_number;
@@ -345,7 +346,7 @@ impl Run<'_> {
         let is_suspended = attempt.is_suspended();
         let retry = attempt.read(|state| state.first_retry());
         let has_wait = attempt.read(|state| {
-            state.wait().is_some() || state.places.has_waiting() || state.awaits_children()
+            state.waits().len() > 0 || state.places.has_waiting() || state.awaits_children()
         });
         // A step that fails keeps the job's record, where operators and the survey see it.
         if let Some((step, begun)) = retry
@@ -476,7 +477,7 @@ impl Run<'_> {
         match &result {
             Err(reason) => trace.note(|| Stage::Failed(reason.clone())),
             Ok(()) if attempt.is_suspended() => trace.note(|| {
-                let wait = attempt.read(|state| state.wait().cloned());
+                let wait = attempt.read(|state| state.waits().next().cloned());
                 Stage::Ended(format!(
                     "waits for {}",
                     wait.as_ref().map_or("a retry", |wait| &wait.name)
@@ -577,12 +578,13 @@ impl Run<'_> {
     ///
     /// The wait became pending under the entity's lock. So a signal that it has missed causes news after that.
     async fn look_for_signals(&self, attempt: &Attempt, content: &Content) {
-        let sources = attempt.read(|state| state.wait().map(|wait| wait.sources()));
         let reader = Reader::unlocked(&self.scheduler.records, self.owned, &self.entity, content);
-        let sources = sources.unwrap_or_default();
-        // After an error the wait's own transaction finds out.
-        if !matches!(reader.first_unread(&attempt.name, &sources).await, Ok(None)) {
-            attempt.update(|state| state.wake_wait());
+        let awaited = |wait: &PendingWait| (wait.given.clone(), wait.sources());
+        for (given, sources) in attempt.read(|state| Vec::from_iter(state.waits().map(awaited))) {
+            // After an error the wait's own transaction finds out.
+            if !matches!(reader.first_unread(&attempt.name, &sources).await, Ok(None)) {
+                attempt.update(|state| state.wake_waits(|wait| wait.given == given));
+            }
         }
     }
 

@@ -134,7 +134,7 @@ impl Attempt {
         if !is_alone || limits.is_contended(&limit.name) {
             return false;
         }
-        let due = self.until_due(|state| state.due_ms(Some(step)));
+        let due = self.until_due(|state| state.step_due_ms(step));
         let environment = self.node.environment();
         let is_due = environment.timeout(ADMISSION_TIMEOUT, due).await.is_some();
         limits.set_contended(&limit.name, !is_due);
@@ -344,9 +344,9 @@ impl Attempt {
         self.update(|state| state.errors.note_unhandled(step));
     }
 
-    /// The program no longer waits for the outcome of its pending wait.
-    pub fn abandon_wait(&self) {
-        self.update(AttemptState::abandon_wait);
+    /// The program no longer waits for the outcome of this pending wait, or of any.
+    pub fn abandon_wait(&self, name: Option<&str>) {
+        self.update(|state| state.abandon_wait(name));
     }
 
     /// Makes the handler's success mean that all its branches wait, and not that the job has ended (rule W8).
@@ -359,11 +359,11 @@ impl Attempt {
         self.read(AttemptState::is_suspended)
     }
 
-    /// The error of a wait beside another. It uses up no attempt, so that a corrected program can continue the job.
-    pub(crate) fn second_wait(&self, first: &str, second: &str) -> Error {
+    /// The error of a wait beside another of its name. It uses up no attempt, so that a corrected program can continue the job.
+    pub(crate) fn second_wait(&self, name: &str) -> Error {
         self.fails(Failed::Excusably);
         Error::invalid(format!(
-            "the job waits for {first:?} and {second:?} at once; use `race` for the first of them, or wait for one after the other"
+            "the job waits for {name:?} twice at once; give each wait its own name, and take the events of one name in one branch"
         ))
     }
 

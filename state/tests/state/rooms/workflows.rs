@@ -213,7 +213,7 @@ fn w8_a_race_that_a_step_has_failed_fails_in_every_attempt() {
 }
 
 #[test]
-fn w8_steps_beside_a_wait_finish_and_a_second_wait_is_an_error() {
+fn w8_steps_beside_a_wait_finish_and_a_second_wait_of_one_name_is_an_error() {
     simulate(async {
         let world = World::with(rooms).await;
         program(async |job| {
@@ -226,7 +226,10 @@ fn w8_steps_beside_a_wait_finish_and_a_second_wait_is_an_error() {
                 succeed(&job, "next").await
             };
             _ = tokio::join!(job.wait_for::<u64>("go", HOUR), steps);
-            _ = tokio::join!(job.sleep("a", HOUR), job.sleep("b", HOUR));
+            _ = tokio::join!(
+                job.next_event::<u64>("a", HOUR),
+                job.next_event::<u64>("a", HOUR)
+            );
             Ok(())
         });
         world.order().await;
@@ -238,7 +241,41 @@ fn w8_steps_beside_a_wait_finish_and_a_second_wait_is_an_error() {
             .await
             .last_error
             .unwrap();
-        assert!(error.contains(r#""a" and "b" at once"#), "{error}");
+        assert!(error.contains(r#""a" twice at once"#), "{error}");
+    });
+}
+
+#[test]
+fn w8_branches_wait_at_the_same_time() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            let sleeping = async |name: &str, seconds: u32| {
+                job.sleep(&format!("{name}-pause"), seconds * SECOND)
+                    .await?;
+                succeed(&job, name).await
+            };
+            let waiting = async |name: &str| {
+                job.wait_for::<u64>(&format!("{name}-signal"), HOUR).await?;
+                succeed(&job, name).await
+            };
+            let branches = (
+                sleeping("late", 30),
+                waiting("b"),
+                sleeping("soon", 10),
+                waiting("a"),
+            );
+            tokio::try_join!(branches.0, branches.1, branches.2, branches.3).map(drop)
+        });
+        world.order().await;
+        let waiting = world.await_job(|job| job.signal.is_some()).await;
+        assert_eq!(waiting.signal.unwrap(), "a-signal or b-signal");
+        assert!(world.signal("b-signal", 1).await);
+        sleep(35_000).await;
+        assert_eq!(effects(0).await, ["b", "soon", "late"]);
+        assert!(world.signal("a-signal", 1).await);
+        assert_eq!(world.outcome().await, JobOutcome::NoResult);
+        assert_eq!(effects(0).await, ["b", "soon", "late", "a"]);
     });
 }
 

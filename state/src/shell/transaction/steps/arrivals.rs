@@ -65,7 +65,7 @@ impl Steps<'_> {
         check_name(name)?;
         let (job, wait) = (&attempt.name, pending_wait(attempt, name, awaited, 0)?);
         self.check_usable(attempt, &wait.name)?;
-        if attempt.read(|state| state.wait().is_some()) {
+        if attempt.read(|state| state.wait(name).is_some()) {
             return self.reach_flush(attempt, effects).await;
         }
         let is_replaying =

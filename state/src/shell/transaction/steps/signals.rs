@@ -26,11 +26,12 @@ impl Steps<'_> {
         let Some(wait) = self.writer.content.head().waits.get(job) else {
             return Ok(false);
         };
-        if wait.takes_signal {
-            return Ok(*source == Source::Signal(wait.name.clone()));
+        if wait.takes_signal && *source == Source::Signal(wait.name.clone()) {
+            return Ok(true);
         }
         let deadline: Option<Deadline> = self.view().job_json(job, &wait_row(&wait.name)).await?;
-        let is_listed = deadline.is_some_and(|deadline| deadline.sources.contains(source));
+        let lists = |it: Deadline| it.sources.contains(source) || it.beside.contains(source);
+        let is_listed = deadline.is_some_and(lists);
         match source {
             // A race can list a signal whose own wait has timed out, but can never get it.
             Source::Signal(name) if is_listed => Ok(!self.is_decided(job, name).await?),

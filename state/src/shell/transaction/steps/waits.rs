@@ -2,6 +2,7 @@
 
 use super::origin::{InTurn, Origin};
 use super::{Steps, json, text};
+use crate::engine::jobs::attempt::AttemptState;
 use crate::engine::jobs::waits::PendingWait;
 use crate::format::record::State;
 use crate::format::steps::{
@@ -65,7 +66,9 @@ pub(super) fn pending_wait(
     until_ms: u64,
 ) -> Result<PendingWait, Error> {
     let mut wait = PendingWait {
+        given: name.to_owned(),
         name: name.to_owned(),
+        is_stored: false,
         takes_signal: matches!(awaited, Awaited::Signal),
         deadline: Deadline {
             until_ms,
@@ -102,10 +105,8 @@ impl Steps<'_> {
             self.store_position(attempt).await?;
             return Ok((Waited::Early, None));
         }
-        match attempt.read(|state| state.wait().cloned()) {
-            Some(earlier) if earlier.name != wait.name => {
-                return Err(attempt.second_wait(&earlier.name, name));
-            }
+        match attempt.read(|state| state.wait(name).cloned()) {
+            Some(earlier) if earlier.name != wait.name => return Err(attempt.second_wait(name)),
             Some(earlier) => wait = earlier,
             None => self.store_notes(attempt, None).await?,
         }
@@ -125,7 +126,11 @@ impl Steps<'_> {
             if let Awaited::Event = awaited {
                 state.skip_events(name, state.event_count(name).saturating_add(1));
             }
-            state.finish_wait(&wait.name, winner, origin.receiver().is_none())
+            if let Waited::Received(signal @ Source::Signal(_), _) = &waited {
+                // The signal has left the mailbox, and ends all waits for it.
+                state.wake_waits(|other| other.sources().contains(signal));
+            }
+            state.finish_wait(&wait, winner, origin.receiver().is_none())
         });
         if turn.is_some() {
             self.store_order(attempt)?;
@@ -178,8 +183,13 @@ impl Steps<'_> {
             if stored.is_none() {
                 self.check_room(attempt)?;
             }
-            // Otherwise the commit that begins a step or suspends the attempt stores the deadline.
-            let is_needed = is_decided || attempt.read(|state| state.has_running_tries());
+            // Otherwise the commit that begins a step or suspends the attempt stores the deadline. That commit has room for only few.
+            let is_needed = is_decided
+                || attempt.read(|state| {
+                    state.has_running_tries()
+                        || state.waits().any(|other| other.given != wait.given)
+                });
+            wait.is_stored = is_needed || stored.as_ref() == Some(&wait.deadline);
             if is_needed && stored.as_ref() != Some(&wait.deadline) {
                 self.put_deadline(job, &wait.name, &wait.deadline)?;
             }
@@ -212,15 +222,19 @@ impl Steps<'_> {
         self.put(job, &wait_row(wait), json(deadline))
     }
 
-    /// A step begins beside the pending wait, if there is one. Its timeout must not begin again after a crash in that step.
+    /// A step begins beside the pending waits. Their timeouts must not begin again after a crash in that step.
     pub(super) async fn store_deadline_once(&mut self, attempt: &Attempt) -> Result<(), Error> {
-        if let Some(wait) = attempt.read(|state| state.wait().cloned())
-            && self
+        let unstored = |state: &AttemptState| {
+            Vec::from_iter(state.waits().filter(|it| !it.is_stored).cloned())
+        };
+        for wait in attempt.read(unstored) {
+            if self
                 .get(&attempt.name, &wait_row(&wait.name))
                 .await?
                 .is_none()
-        {
-            self.put_deadline(&attempt.name, &wait.name, &wait.deadline)?;
+            {
+                self.put_deadline(&attempt.name, &wait.name, &wait.deadline)?;
+            }
         }
         Ok(())
     }
@@ -231,7 +245,7 @@ impl Steps<'_> {
         wait: &PendingWait,
     ) -> Result<Option<String>, Error> {
         for step in wait.steps() {
-            if attempt.read(|state| state.first_failure() == Some(step))
+            if attempt.read(|state| state.first_failure(&wait.given) == Some(step))
                 || self.stored_error(attempt, step).await?.is_some()
             {
                 return Ok(Some(step.to_owned()));
@@ -277,7 +291,7 @@ impl Steps<'_> {
         Ok(Some(unread.source))
     }
 
-    /// Ends the attempt. The job runs again when its pending wait can be decided, the first retry of a step is due, a limit admits one, or a child ends.
+    /// Ends the attempt. The job runs again when one of its pending waits can be decided, the first retry of a step is due, a limit admits one, or a child ends.
     ///
     /// The job keeps its `failures` only if a step is queued.
     pub(crate) async fn begin_waiting(
@@ -288,7 +302,7 @@ impl Steps<'_> {
         let job = &attempt.name;
         let can_continue =
             self.suspend_tickets(attempt, failures) || self.has_ended_child(attempt).await?;
-        let (retry, pending) = attempt.update(|state| (state.first_retry(), state.end_wait(None)));
+        let (retry, mut pending) = attempt.update(|state| (state.first_retry(), state.end_waits()));
         let retry_ms = retry.as_ref().map(|(_, begun)| begun.retry_ms);
         let mut waiting = retry.map(|(name, begun)| Wait {
             name,
@@ -296,21 +310,27 @@ impl Steps<'_> {
             until_ms: crate::later(begun.retry_ms, Default::default()),
         });
         self.keep_cause(attempt).await?;
-        if let Some(wait) = pending {
-            if !attempt.read(|state| state.is_busy()) {
-                attempt.update(|state| state.tracker.suspend(&wait.name));
+        // The entity's record names the wait that ends first.
+        pending.sort_by_key(|wait| std::cmp::Reverse(wait.deadline.until_ms));
+        if let Some(mut first) = pending.pop() {
+            if pending.is_empty() && !attempt.read(|state| state.is_busy()) {
+                attempt.update(|state| state.tracker.suspend(&first.name));
             }
             self.store_position(attempt).await?;
-            // The lock was released since the wait has looked.
-            let has_winner = self.first_stored(job, &wait).await?.is_some()
-                || self
-                    .view()
-                    .first_unread(job, &wait.sources())
-                    .await?
-                    .is_some();
-            self.put_deadline(job, &wait.name, &wait.deadline)?;
+            // The lock was released since the waits have looked.
+            let mut has_winner = self.has_winner(job, &first).await?;
+            for other in pending {
+                if !other.is_stored {
+                    self.put_deadline(job, &other.name, &other.deadline)?;
+                }
+                if !mutated(Mutant::SuspensionForgetsOtherWaits) {
+                    has_winner = has_winner || self.has_winner(job, &other).await?;
+                    first.deadline.beside.extend(other.sources());
+                }
+            }
+            self.put_deadline(job, &first.name, &first.deadline)?;
             waiting = (!has_winner || mutated(Mutant::SuspensionMissesSignal))
-                .then(|| wait.into_note(retry_ms));
+                .then(|| first.into_note(retry_ms));
         }
         self.writer
             .renew_job(job, waiting.filter(|_| !can_continue));
@@ -318,31 +338,60 @@ impl Steps<'_> {
         Ok(())
     }
 
+    async fn has_winner(&self, job: &str, wait: &PendingWait) -> Result<bool, Error> {
+        let sources = wait.sources();
+        Ok(self.first_stored(job, wait).await?.is_some()
+            || self.view().first_unread(job, &sources).await?.is_some())
+    }
+
     /// For tests: lets the time of a job's wait pass, or else that of its steps' retries. Returns whether it waits for one with this name.
     #[cfg(feature = "http")]
     pub(crate) async fn skip_wait(&mut self, job: &str, name: Option<&str>) -> Result<bool, Error> {
-        let wait = self.writer.content.head().waits.get(job);
+        let Some(noted) = self
+            .writer
+            .content
+            .head()
+            .waits
+            .get(job)
+            .map(|it| it.name.clone())
+        else {
+            return self.skip_retry(job, name).await;
+        };
         // The wait for an event has its number after a space.
-        let wait = wait.filter(|wait| name.is_none() || name == wait.name.split(' ').next());
-        if let Some(wait) = wait.map(|wait| wait.name.clone())
-            && let Some(deadline) = self
-                .view()
-                .job_json::<Deadline>(job, &wait_row(&wait))
-                .await?
-        {
+        let wait = name.filter(|name| Some(*name) != noted.split(' ').next());
+        let (is_noted, wait) = (wait.is_none(), wait.unwrap_or(&noted));
+        let deadline = self
+            .view()
+            .job_json::<Deadline>(job, &wait_row(wait))
+            .await?;
+        let has_ended = self
+            .get(job, &crate::format::steps::signal_row(wait))
+            .await?
+            .is_some();
+        let is_open =
+            |it: &Deadline| is_noted || !(has_ended || it.timed_out || it.winner.is_some());
+        if let Some(deadline) = deadline.filter(is_open) {
             let timed_out = true;
             self.put_deadline(
                 job,
-                &wait,
+                wait,
                 &Deadline {
                     timed_out,
                     ..deadline
                 },
             )?;
-        } else if !self.skip_backoffs(job, name).await? {
-            return Ok(false);
+            self.writer.renew_job(job, None);
+            return Ok(true);
         }
-        self.writer.renew_job(job, None);
-        Ok(true)
+        self.skip_retry(job, name).await
+    }
+
+    #[cfg(feature = "http")]
+    async fn skip_retry(&mut self, job: &str, step: Option<&str>) -> Result<bool, Error> {
+        let has_skipped = self.skip_backoffs(job, step).await?;
+        if has_skipped {
+            self.writer.renew_job(job, None);
+        }
+        Ok(has_skipped)
     }
 }
