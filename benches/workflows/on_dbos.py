@@ -29,6 +29,20 @@ async def add_up_in_queue() -> int:
     return total
 
 
+async def child(number: int) -> int:
+    return int(await step(number))
+
+
+async def parent(count: int) -> int:
+    handles = [await children.enqueue_async(workflows["child"], number) for number in range(count)]
+    return sum([await handle.get_result(polling_interval_sec=POLL_INTERVAL) for handle in handles])
+
+
+async def run_children(key: str, count: int) -> int:
+    with SetWorkflowID(key):
+        return int(await workflows["parent"](count))
+
+
 async def run(key: str, job: str = "short") -> int:
     with SetWorkflowID(key):
         if job == "queued":
@@ -40,11 +54,15 @@ async def run(key: str, job: str = "short") -> int:
 
 DBOS(config={"name": "flows", "system_database_url": os.environ["DATABASE_URL"], "executor_id": os.environ["PORT"], "enable_otlp": False, "log_level": "WARNING"})
 step, workflows = DBOS.step()(act), {"short": DBOS.workflow()(add_up), "limited": DBOS.workflow()(add_up_in_queue)}
+workflows |= {"child": DBOS.workflow()(child), "parent": DBOS.workflow()(parent)}
 DBOS.launch()
 # Its polling would slow down the workflows that do not use it.
 if "HAS_QUEUE" in os.environ:
     queue = DBOS.register_queue("provider", global_concurrency=100, polling_interval_sec=POLL_INTERVAL)
+if "HAS_CHILDREN" in os.environ:
+    children = DBOS.register_queue("children", polling_interval_sec=POLL_INTERVAL)
 app = FastAPI()
+app.post("/flows/{key}/children")(run_children)
 app.post("/flows/{key}/run")(run)
 app.get("/actions")(lambda: counts["actions"])
 uvicorn.run(app, host="127.0.0.1", port=int(os.environ["PORT"]), log_level="warning")

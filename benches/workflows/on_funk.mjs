@@ -3,6 +3,8 @@ import { createServer } from 'node:http';
 import { Kind, Limit, attach } from './sdk/dist/index.js';
 
 const flows = new Kind('flow');
+/** A kind with a handler of failures has marks. */
+const marked = new Kind('marked').onJobFailed(() => {});
 const tenants = new Limit('tenants', { concurrency: 100, perKey: 1 });
 /** The step of the first queued job waits for this. */
 const gate = Promise.withResolvers();
@@ -22,9 +24,8 @@ async function addUp(job, steps) {
   return sum;
 }
 
-const short = async (job) => job.setResult(await addUp(job, 5));
-flows.job('short', short, { markSteps: false });
-flows.job('marked', short);
+flows.job('short', (job) => addUp(job, 5));
+marked.job('marked', (job) => addUp(job, 5));
 
 flows.job('long', async (job, steps) => {
   const attempt = ++attempts;
@@ -51,10 +52,10 @@ async function probe(flow) {
   return begun.promise.finally(() => wakers.delete(flow.key));
 }
 
-async function run(flow, job = 'short') {
-  flow.startJob(job);
-  await flow.commit();
-  return flows.jobResult(flow.key, job, { timeout: 120 });
+async function run(request, response) {
+  const [, , key, target] = request.url.split('/');
+  const [, job = 'short'] = target.split('=');
+  response.end(JSON.stringify(await (job === 'marked' ? marked : flows).run(key, job, null, { timeout: 120 })));
 }
 
 async function wake(flow) {
@@ -67,7 +68,7 @@ async function wake(flow) {
   return woken.promise.finally(() => wakers.delete(event));
 }
 
-const routes = { run, wake, queue, probe };
+const routes = { wake, queue, probe };
 const handler = flows.nodeHandler((request) => request.url.split('/')[2], async (flow, request, response) => {
   // A route has at most one parameter.
   const [route, , argument] = request.url.split('/')[3].split(/[?=]/);
@@ -75,6 +76,7 @@ const handler = flows.nodeHandler((request) => request.url.split('/')[2], async 
 });
 const server = createServer((request, response) => {
   if (request.url === '/open') gate.resolve();
+  if (request.url.split('/')[3]?.startsWith('run')) return run(request, response).catch((error) => response.writeHead(503).end(String(error)));
   return request.url.startsWith('/flows/') ? handler(request, response) : response.end(String(actions));
 });
-attach(server.listen(process.env.PORT, '127.0.0.1'), [flows]);
+attach(server.listen(process.env.PORT, '127.0.0.1'), [flows, marked]);

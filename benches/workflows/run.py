@@ -1,4 +1,4 @@
-"""Measures workflows of the SDKs behind three proxies: beside DBOS and Restate, with many stored steps, and under limits.
+"""Measures workflows of the SDKs behind three proxies: beside DBOS and Restate, with children, with many stored steps, and under limits.
 
 A workflow has five steps, and its client waits for the result. Each result and the number of actions are checked.
 """
@@ -21,6 +21,7 @@ from systems import Cluster, Command, Failed, System, node, python, running_dbos
 
 IN_FLIGHT = 64
 STEPS = 5
+CHILDREN, MANY_CHILDREN = 1_000, 10_000
 FEW_STEPS, MANY_STEPS = 50, 5_000
 TURNS, LIMIT_TURNS, WAKE_TURNS = 5, 3, 15
 # In seconds.
@@ -160,6 +161,31 @@ def compare_limits(funk: Path, is_quick: bool) -> Iterator[Row]:
     yield row_of(what, "DBOS with each workflow in a queue", limited, workflows)
 
 
+async def run_children(system: System, count: int) -> list[float]:
+    """The time and the processor time for one parent, each of whose children has one step."""
+    actions, used, begun = system.actions(), system.processor_seconds(), time.monotonic()
+    async with client(system.ports[0]) as post:
+        expect("the sum of the children", await post(f"/flows/flow-{next(KEYS)}/children?count={count}"), sum(range(count)))
+    figures = [time.monotonic() - begun, system.processor_seconds() - used]
+    expect("the number of actions", system.actions() - actions, count)
+    return figures
+
+
+def median_of_children(system: System, count: int, turns: int) -> list[float]:
+    await_ready(system)
+    return [statistics.median(figures) for figures in zip(*(asyncio.run(run_children(system, count)) for _ in range(turns)))]
+
+
+def compare_children(funk: Path, is_quick: bool) -> Iterator[Row]:
+    few, many, turns = (10, 100, 1) if is_quick else (CHILDREN, MANY_CHILDREN, LIMIT_TURNS)
+    with running_funk(funk, python("on_funk.py")) as system:
+        ours, ours_of_many = median_of_children(system, few, turns), median_of_children(system, many, 1)
+    with running_dbos(HAS_CHILDREN="1") as system:
+        theirs = median_of_children(system, few, turns)
+    yield row_of(f"a parent with {few:,} children from Python", "DBOS with a queue", ours, theirs)
+    yield row_of(f"a parent with {many:,} children from Python", f"one with {few:,}", ours_of_many, ours)
+
+
 def compare_builds(funk: Path, earlier: Path, is_quick: bool) -> Row:
     """Both clusters run throughout, so each has the other's idle load."""
     program = python("on_funk.py")
@@ -279,6 +305,7 @@ ROWS: dict[str, Callable[[Options], Iterable[Row]]] = {
     "marks-node": lambda it: [compare_marks(it.funk, "Node", node("on_funk.mjs"), it.quick)],
     "wake-python": lambda it: [replay(it.funk, "Python", python("on_funk.py"), it.quick)],
     "wake-node": lambda it: [replay(it.funk, "Node", node("on_funk.mjs"), it.quick)],
+    "children": lambda it: compare_children(it.funk, it.quick),
     "limits": lambda it: compare_limits(it.funk, it.quick),
     "backlog": lambda it: backlog(it.funk, it.jobs or (200 if it.quick else QUEUED_JOBS), it.quick),
     "earlier": lambda it: [compare_builds(it.funk, it.earlier, it.quick)],

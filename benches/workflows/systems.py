@@ -96,9 +96,9 @@ class System:
 
 @contextmanager
 def running_funk(funk: Path, program: Command) -> Iterator[System]:
-    # The first request for a long job waits for all of its steps.
-    route = "/flows/{key} kind=flow deadline=600"
-    with Cluster(funk, program, "--state", "log", "--route", route, environment=VARIABLES, parent_folder=DATA) as cluster:
+    # The first request for a long job waits for all of its steps. A run is started from a route without a key, as in the manual.
+    routes = ["/flows deadline=600", *(f"/flows/{{key}}/{name} kind=flow" for name in ("wake", "queue", "probe"))]
+    with Cluster(funk, program, "--state", "log", *(word for route in routes for word in ("--route", route)), environment=VARIABLES, parent_folder=DATA) as cluster:
         cluster.start(*cluster.add(NODES))
         yield System(cluster, [each.port for each in cluster.nodes], [each.program_port for each in cluster.nodes])
 

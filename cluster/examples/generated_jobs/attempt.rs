@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::bank::Credit;
+use crate::helper::{HELP, Task};
 use crate::program::{Action, Call, Method, Operation, Program};
 use crate::world::{Flow, Node, ROWS, World};
 
@@ -291,6 +292,14 @@ impl<const KIND: u8> Attempt<KIND> {
                     .await?,
             ),
             Method::Restart => Some(job.update_once(name, |flow| Ok(self.restart(flow))).await?),
+            Method::Child => {
+                let task = Task {
+                    scope: self.scope.clone(),
+                    name: name.clone(),
+                    pause: Some(call.timeout()).filter(|pause| *pause < Duration::MAX),
+                };
+                Some(job.run(name, HELP, job.key().clone(), &task).await?)
+            }
             Method::Sleep => job.sleep(name, call.timeout()).await.map(|()| None)?,
             Method::Wait => job.wait_for(name, call.timeout()).await?,
             Method::Event => job.next_event(name, call.timeout()).await?,

@@ -7,6 +7,7 @@
 
 mod attempt;
 mod bank;
+mod helper;
 mod orders;
 mod program;
 mod world;
@@ -82,6 +83,7 @@ fn app(world: &World, release: u32) -> App {
     App::new(key::path_segment(1), routes)
         .dependency(Node { world, release })
         .kind(bank::kind())
+        .kind(helper::kind())
         .kind(kind::<0>("plain", release))
         .kind(kind::<1>("strict", release).strict_jobs())
         .kind(compensated)

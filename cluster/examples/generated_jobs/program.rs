@@ -111,6 +111,7 @@ pub(crate) enum Method {
     Step,
     Update,
     Restart,
+    Child,
     Sleep,
     Wait,
     Event,

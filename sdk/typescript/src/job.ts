@@ -26,7 +26,7 @@ export interface JobOptions {
   /**
    * With `false`, a plain step that directly follows another costs one request and one commit, and not two of each.
    *
-   * `begun` may then report steps that have never run. So use it only for a job that has nothing to undo.
+   * `begun` may then report steps that have never run. So use it only for a job that has nothing to undo. A kind without `onJobFailed` has no marks anyway.
    */
   markSteps?: boolean;
 }

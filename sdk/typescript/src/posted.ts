@@ -47,7 +47,8 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
     hasReplay: has('funk-replay'),
     begunVersion: has('funk-job-version') ? Number(header(headers, 'funk-job-version')) : undefined,
     version,
-    marksSteps: markSteps || has('funk-failure'),
+    // Only the handler of a failure needs marks (rule W18).
+    marksSteps: has('funk-failure') || (markSteps && definition.onJobFailed !== undefined),
     isRun: has('funk-run'),
   });
 }

@@ -480,6 +480,7 @@ impl<T: EntityState> Kind<T> {
     /// Lets the plain steps of the jobs with this name run without the commit that marks their beginning. A step then costs one commit, and not two.
     ///
     /// In return, [`Job::begun`] reports every step as begun. Use it for jobs of many short steps that have nothing to undo.
+    /// A kind without a [handler of failures](Self::on_job_failed) has no marks anyway.
     pub fn without_marks(mut self, job: &str) -> Self {
         self.jobs.unmarked.insert(job.to_owned());
         self

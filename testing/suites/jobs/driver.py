@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from .children import check_children
 from .effects import Effect, Effects
 from .history import History, Violation, require
 from .lifecycle import Lifecycle, Phase, State
@@ -126,6 +127,7 @@ class Play:
         history = History(self.events, self.ledger)
         Paths(self.scenario, history, released).check()
         Steps(self.scenario, history, released).check(self.target.is_undisturbed)
+        check_children(history)
         effects = Effects(self.scenario, history, released)
         effects.check()
         self.stopped_scopes = effects.stopped_scopes()

@@ -228,6 +228,7 @@ class Generator:
         # W26 does not check a job that has both branches and errors.
         may_branch = not (self.is_unversioned or (self.may_edit and self.has_effects))
         weights |= {"sleep": 1.5, "wait": 2, "event": 2.5, "race": 3} if may_wait else {}
+        weights |= {} if self.released.owner or self.released.sdk else {"child": 2.5}
         weights |= {"catch": 2.5, "parallel": 2.5 * may_branch} if depth else {}
         weights |= {"restart": 0.5, "fail": 0.8, "unawaited": 2 * (may_branch and not self.released.sdk and not self.follows_reads)} if is_alone else {}
         if depth and is_alone:
@@ -264,6 +265,8 @@ class Generator:
                 operation = {"op": sort, "name": self.name("s")}
             case "sleep":
                 operation = self.sleep()
+            case "child":
+                operation = {"op": sort, "name": self.name("c"), **self.timeout(0.6)}
             case "give_up":
                 operation = {"op": sort}
             case "catch":
@@ -324,7 +327,7 @@ class Generator:
         scenario: Json = {"kind": self.pick(kinds), "job": self.block(4, 2)}
         if self.may_edit:
             self.add_and_remove(scenario["job"])
-        if not KINDS[scenario["kind"]].marks_steps:
+        if scenario["kind"] == "unmarked":
             # Only a step without options can omit its mark.
             for _ in range(3):
                 step = self.step()

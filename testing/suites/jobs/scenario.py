@@ -20,6 +20,7 @@ Two operations with the same `edit` stand for each other in the two releases: a 
              Nothing gets the outcome of an `unawaited` step. Rust and a `def` job await it all the same
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
+  child      `name`. It runs a job of the kind `helper` with the same key, which sleeps for `timeout` if it has that
   sleep      `name` and `timeout`
   wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
   event      the same for the next event
@@ -85,8 +86,9 @@ class Kind:
 
 
 KINDS = {
-    "plain": Kind(handles_failures=False, handles_unread=False),
-    "strict": Kind(handles_failures=False, handles_unread=False),
+    # A kind without a handler of failures has no marks.
+    "plain": Kind(handles_failures=False, handles_unread=False, marks_steps=False),
+    "strict": Kind(handles_failures=False, handles_unread=False, marks_steps=False),
     "compensated": Kind(handles_failures=True, handles_unread=False),
     "complete": Kind(handles_failures=True, handles_unread=True),
     "unmarked": Kind(handles_failures=True, handles_unread=False, marks_steps=False),

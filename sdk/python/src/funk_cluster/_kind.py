@@ -136,6 +136,7 @@ class Kind(Generic[V_co]):
         An older program leaves the jobs of a newer version alone.
 
         With `mark_steps=False`, a plain step that follows another costs one request and one commit. `begun` then reports every step as begun.
+        A kind without an `on_job_failed` handler has no marks anyway.
         """
         if not 1 <= version <= MAX_VERSION:
             raise ValueError(f"the version of the job {name} must be from 1 to {MAX_VERSION}")

@@ -157,13 +157,15 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str], b
     except FunkError as error:
         raise FunkError(EXCUSED, error.message) from None
     version, marks_steps = kind._job_options(name)
+    # Only the handler of a failure needs marks (rule W18).
+    marks_steps = bool(failure) or (marks_steps and kind._on_job_failed is not None)
     first_version = await _first_version(session, header("funk-job-version"), version)
     if not (handler := kind._on_job_failed if failure else own):
         return
     if earlier := _attempts.get((kind.name, session.key, name)):
         with suppress(TimeoutError):
             await asyncio.wait_for(earlier.drained(), MAX_OVERLAP_WAIT)
-    attempt = _attempts[kind.name, session.key, name] = Attempt(session, version, marks_steps=marks_steps or bool(failure))
+    attempt = _attempts[kind.name, session.key, name] = Attempt(session, version, marks_steps=marks_steps)
     if header("funk-replay"):
         await attempt.load_replay()
     is_run = bool(header("funk-run"))

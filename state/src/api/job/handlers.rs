@@ -72,7 +72,8 @@ impl<T: EntityState> Jobs<T> {
                 None => Some(own),
                 Some(_) => self.failed.as_ref(),
             };
-            let marks_steps = !self.unmarked.contains(name);
+            // Only the handler of a failure needs marks (rule W18).
+            let marks_steps = self.failed.is_some() && !self.unmarked.contains(name);
             let run = Arc::new(Run {
                 shell,
                 request,

@@ -21,6 +21,13 @@ const banks = new Kind('bank');
 banks.on(Credit, async (bank, text) => void (await bank.update((texts = []) => [...texts, text])));
 banks.on(Statement, async (bank) => (await bank.get()) ?? []);
 
+const helpers = new Kind('helper').job('help', async (job, { scope, name, timeout }) => {
+  const token = await job.step('token', newToken);
+  note(job, 'child', { scope, name, token });
+  if (timeout) await job.sleep('pause', timeout);
+  return token;
+});
+
 class Declined extends Error {
   // No stored copy can have this.
   #private;
@@ -246,6 +253,8 @@ class Attempt {
         return job.updateOnce(name, () => this.act(operation));
       case 'restart':
         return job.updateOnce(name, () => this.restart());
+      case 'child':
+        return job.run(name, helpers, job.key, 'help', { scope: this.#scope, name, timeout: timeout ?? null });
       case 'sleep':
         return job.sleep(name, timeout);
       case 'wait':
@@ -347,4 +356,4 @@ const kinds = [
 const handlers = new Map(kinds.map((flows) => [flows.name, flows.nodeHandler((request) => request.url.split('/')[2], serve)]));
 const notFound = (_, response) => response.writeHead(404).end();
 const server = createServer((request, response) => (handlers.get(request.url.split('/')[1]) ?? notFound)(request, response));
-attach(server.listen(process.env.PORT, '127.0.0.1'), [banks, ...kinds]);
+attach(server.listen(process.env.PORT, '127.0.0.1'), [banks, helpers, ...kinds]);

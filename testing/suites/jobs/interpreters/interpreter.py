@@ -30,7 +30,7 @@ BACKOFF, MAX_BACKOFF, DELAY, POLL_INTERVAL = 0.02, 0.5, 0.1, 0.05
 log = os.open(FOLDER / "events", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 # Unlike a generator, this can be shared by threads.
 tokens = map(f"{os.getpid()}-{{}}".format, itertools.count())
-banks = Kind("bank", list[str])
+banks, helpers = Kind("bank", list[str]), Kind("helper")
 
 
 class Declined(Exception):
@@ -310,6 +310,8 @@ class Attempt:
                 return name, await ready(job.update_once(name, self.action(lambda _: self.act(operation, None))))
             case "restart":
                 return name, await ready(job.update_once(name, lambda _: self.restart()))
+            case "child":
+                return name, await ready(job.run(name, helpers, job.key, "help", {"scope": self.scope, "name": name, "seconds": timeout}))
             case "sleep":
                 return name, await ready(job.sleep(name, timeout))
             case "wait":
@@ -439,6 +441,14 @@ def run_blocking_job(job: Job) -> None:
     complete(BlockingAttempt(job).run())
 
 
+async def run_child(job: AsyncJob, argument: Json) -> str:
+    token: str = await job.step("token", lambda _: next(tokens))
+    note(job, "child", scope=argument["scope"], name=argument["name"], token=token)
+    if argument["seconds"]:
+        await job.sleep("pause", argument["seconds"])
+    return token
+
+
 async def compensate(job: AsyncJob, reason: str) -> None:
     await Attempt(job).run(reason)
 
@@ -461,8 +471,10 @@ def kind(name: str, is_strict: bool = False, handles_failures: bool = False, han
 
 banks.on(Credit)(credit)
 banks.on(Statement)(statement)
+helpers.job("help")(run_child)
 kinds = [
     banks,
+    helpers,
     kind("plain"),
     kind("strict", is_strict=True),
     kind("compensated", handles_failures=True),

@@ -63,6 +63,9 @@ use crate::types::items::Items;
 use crate::types::limits::MAX_STEPS;
 use crate::types::retry::RetryPolicy;
 
+/// So many rows of a job may be the library's own, such as its seed and its position. They do not count as steps.
+const OWN_ROWS: usize = 8;
+
 fn text(data: impl Into<Bytes>) -> State {
     State {
         version: BYTES_VERSION,
@@ -191,7 +194,7 @@ impl Steps<'_> {
     fn count_limited_rows(&self, attempt: &Attempt) -> usize {
         let order = attempt.read(|state| state.order.row_count());
         self.count_rows(&attempt.name)
-            .saturating_sub(order + attempt.count_records())
+            .saturating_sub(order + attempt.count_records() + OWN_ROWS)
     }
 
     /// The handler of a failure gets as much again, because the job may have failed at this limit.

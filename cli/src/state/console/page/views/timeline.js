@@ -8,7 +8,7 @@ import { STATES, errorOf, hasJustFailed, place, stateBadge, withoutPlace } from 
 import { jobButtons } from '../job-repairs.js';
 import { href } from '../routes.js';
 import { read } from '../sources.js';
-import { commandLine, errorText, loaded, name, note, value, when } from '../widgets.js';
+import { commandLine, entityLink, errorText, loaded, name, note, value, when } from '../widgets.js';
 
 /** Of a longer job, only the last entries are shown. */
 const MAX_ENTRIES = 200;
@@ -108,9 +108,20 @@ function draw(timeline, job, history) {
   return [items.length ? h('ol.timeline', items.map(item)) : note('It has not begun a step.'), facts.length > 0 && note(facts.join(' '))];
 }
 
+const related = (other) => [name(other.job), ' of ', name(other.kind), ' ', entityLink(other)];
+
+/** Links to the job's parent, and to the first children that it waits for. */
+function family({ parent, children = [], open_children: open }) {
+  const rest = open > children.length && `, and ${open - children.length} more`;
+  return [
+    parent && h('p', 'It is a child of ', related(parent), '.'),
+    children.length > 0 && h('p', `It waits for ${count(open, 'child', 'children')}: `, children.map((child, at) => [at > 0 && ', ', related(child)]), rest, '.'),
+  ];
+}
+
 /** `history` is the entity's, once it has been read. */
 export function timeline(job, history) {
   const head = h('div.head', h('div', h('h3', 'Job ', name(job.job), ' ', stateBadge(job)), !hasJustFailed(job) && note(STATES[job.state][2])), jobButtons(job));
   const steps = loaded(read('api/entity/job', { ...entityOf(job), job: job.job }), (data) => draw(data, job, history));
-  return h('article.card', { 'data-key': job.job }, head, steps, commandLine(entityCommand('jobs', job, { job: job.job })));
+  return h('article.card', { 'data-key': job.job }, head, family(job), steps, commandLine(entityCommand('jobs', job, { job: job.job })));
 }

@@ -1,0 +1,34 @@
+//! The children of jobs. Each has the key of its parent's entity.
+
+use std::time::Duration;
+
+use funk_cluster::{BoxError, Job, JobFunction, Kind};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::world::Node;
+
+pub(crate) const HELP: JobFunction<Task, String> = JobFunction::new("helper", "help");
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Task {
+    pub(crate) scope: String,
+    pub(crate) name: String,
+    pub(crate) pause: Option<Duration>,
+}
+
+async fn help(job: Job<()>, task: Task) -> Result<String, BoxError> {
+    let Node { world, .. } = job.dependency();
+    let new_token = async |_| Ok::<_, BoxError>(world.new_token());
+    let token = job.step("token", new_token).await?;
+    let fields = json!({ "scope": task.scope, "name": task.name, "token": token });
+    world.note(job.key(), "child", fields);
+    if let Some(pause) = task.pause {
+        job.sleep("pause", pause).await?;
+    }
+    Ok(token)
+}
+
+pub(crate) fn kind() -> Kind<()> {
+    Kind::new("helper").function(HELP, help)
+}
