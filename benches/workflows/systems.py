@@ -13,8 +13,8 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1] / "testing"))
 
 from suites.client import Response, request  # noqa: E402
-from suites.cluster import Cluster  # noqa: E402
-from suites.commands import Failed, expect, output  # noqa: E402
+from suites.cluster import Cluster, Node  # noqa: E402
+from suites.commands import Argument, Failed, Variables, expect, output  # noqa: E402
 from suites.namespaces import isolate  # noqa: E402
 from suites.postgresql import start_postgresql  # noqa: E402
 from suites.processes import Command, Processes, until  # noqa: E402
@@ -94,11 +94,21 @@ class System:
         return ticks / os.sysconf("SC_CLK_TCK")
 
 
+class CallingCluster(Cluster):
+    """Its programs can start runs from routes without a key."""
+
+    def settings_of(self, node: Node) -> dict[str, Argument]:
+        return super().settings_of(node) | {"state-url-file": self.folder / f"{node.name}.url"}
+
+    def variables_of(self, node: Node) -> Variables:
+        return {**super().variables_of(node), "FUNK_STATE_URL_FILE": self.folder / f"{node.name}.url"}
+
+
 @contextmanager
 def running_funk(funk: Path, program: Command) -> Iterator[System]:
     # The first request for a long job waits for all of its steps. A run is started from a route without a key, as in the manual.
     routes = ["/flows deadline=600", *(f"/flows/{{key}}/{name} kind=flow" for name in ("wake", "queue", "probe"))]
-    with Cluster(funk, program, "--state", "log", *(word for route in routes for word in ("--route", route)), environment=VARIABLES, parent_folder=DATA) as cluster:
+    with CallingCluster(funk, program, "--state", "log", *(word for route in routes for word in ("--route", route)), environment=VARIABLES, parent_folder=DATA) as cluster:
         cluster.start(*cluster.add(NODES))
         yield System(cluster, [each.port for each in cluster.nodes], [each.program_port for each in cluster.nodes])
 

@@ -134,6 +134,10 @@ class Cluster(Processes):
     def settings_of(self, node: Node) -> dict[str, Argument]:
         return self.membership(node) | {"data-dir": node.directory, "http": f"{node.host}:{node.port}", "node-http": f"{node.host}:{node.probe_port}"}
 
+    def variables_of(self, node: Node) -> Variables:
+        """Those of its program."""
+        return {"PORT": str(node.program_port), "NAME": node.name}
+
     def spawn_node(self, node: Node) -> Process:
         """A subclass can start something other than a proxy."""
         upstream = f"http://127.0.0.1:{node.program_port}"
@@ -143,7 +147,7 @@ class Cluster(Processes):
         """Starts the programs and then the proxies, without waiting for the proxies."""
         shared: Variables = {"SHARED": self.folder / "shared", "PROXIES": " ".join(str(node.port) for node in self.nodes)}
         for node in nodes if self.program else ():
-            node.programs.append(self.spawn(f"{node.name}-program", self.program, {"PORT": str(node.program_port), "NAME": node.name, **shared}))
+            node.programs.append(self.spawn(f"{node.name}-program", self.program, {**self.variables_of(node), **shared}))
         for node in nodes:
             if self.program:
                 self.until(f"the program of {node.name}", lambda: accepts(node.program_port))

@@ -116,3 +116,12 @@ def test_the_child_that_loses_a_race_compensates(key: str) -> None:
 
 def test_a_child_goes_on_while_an_error_of_its_task_group_is_retried(key: str) -> None:
     assert (books.run_sync(key, "grouped", timeout=120), notes(key, 2)) == (2, ["a b", "beside"])
+
+
+def test_branches_wait_at_the_same_time_and_one_can_be_cancelled(key: str) -> None:
+    run = books.start_sync(key, "waiting")
+    with transaction(key, kind=books) as book:
+        book.commit()
+        assert next(iter(book.log("notes", str).tail(recheck=lambda: True))).value == "slept"
+        assert book.signal_job(run, "kept", 7)
+    assert books.run_result_sync(key, run, timeout=120) == [7, True]

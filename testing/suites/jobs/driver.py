@@ -169,6 +169,9 @@ class Play:
                 yield
             self.awaits_deploy = self.has_deploy = False
             self.observe({"type": "upgraded"})
+        # An `ensure` has no reply. So only the next order shows whether it has found a kept job, or has started one.
+        if "ensure" in self.scenario["world"][-1]["do"]:
+            yield from self.send([])
         yield from self.await_trigger()
         # Such a job is retried without end.
         if self.stopped_scopes:

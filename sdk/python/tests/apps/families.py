@@ -90,6 +90,16 @@ async def grouped(job: AsyncJob) -> int:
     return int(child.result().words)
 
 
+@books.job("waiting")
+async def waiting(job: AsyncJob) -> list[Any]:
+    """Gives one wait up while another stays pending."""
+    dropped, kept = (asyncio.create_task(job.wait_for(name)) for name in ("dropped", "kept"))
+    await asyncio.gather(job.sleep("short", 0.1), job.sleep("long", 0.3))
+    dropped.cancel()
+    await job.step("note", lambda _: job.log("notes", str).append("slept"))
+    return [await kept, dropped.cancelled()]
+
+
 @books.job("retried")
 async def retried(job: AsyncJob, page: Page) -> int:
     async def call(_: str) -> int:

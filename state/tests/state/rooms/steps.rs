@@ -543,6 +543,12 @@ fn steps_have_limits_of_their_own() {
             .change("a", async |mut room| {
                 let error = room.signal_job("order", "more", &1).await.unwrap_err();
                 assert!(error.to_string().contains("at most 10000"), "{error}");
+                // In place of the rows that the library may keep for itself.
+                for number in 0..8 {
+                    SCORES
+                        .named("funk.job order")
+                        .put(&mut room, format!("own {number}"), &1);
+                }
             })
             .await;
         // The other signals have woken it (rule W16).
