@@ -161,7 +161,7 @@ async fn run(job: Flow) -> Result {
             if is_declined(outside(job, "old", String::new()).await)? {
                 _ = tokio::join!(
                     job.wait_for::<String>("approve", DAY),
-                    job.wait_for::<String>("reject", DAY)
+                    job.wait_for::<String>("approve", DAY)
                 );
                 call(job, "wrong").await?;
             }

@@ -98,7 +98,7 @@ const scenarios = {
     await call(job, 'receipt');
   },
   async 'two-waits'(job) {
-    if (await isDeclined(outside(job, 'old'))) await Promise.race([job.waitFor('approve'), job.waitFor('reject')]).finally(() => call(job, 'wrong'));
+    if (await isDeclined(outside(job, 'old'))) await Promise.race([job.waitFor('approve'), job.waitFor('approve')]).finally(() => call(job, 'wrong'));
     await job.waitFor('approve', { after: 0 });
     await call(job, 'receipt');
   },

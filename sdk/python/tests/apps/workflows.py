@@ -160,7 +160,7 @@ async def unreadable(job: AsyncJob) -> None:
 @scenario
 async def two_waits(job: AsyncJob) -> None:
     if await is_old(job):
-        await asyncio.gather(job.wait_for("approve"), job.wait_for("reject"), return_exceptions=True)
+        await asyncio.gather(job.wait_for("approve"), job.wait_for("approve"), return_exceptions=True)
         await call(job, "wrong")
     await job.wait_for("approve", timeout=0)
     await call(job, "receipt")
