@@ -14,7 +14,7 @@ use super::options::StepOptions;
 use super::{Job, Run, decode_bytes};
 use crate::api::kind::{BoxError, EntityState};
 use crate::api::runs::JobFunction;
-use crate::shell::transaction::steps::children::ChildCall;
+use crate::shell::transaction::steps::origin::ChildCall;
 use crate::types::error::Error;
 use crate::types::retry::{GiveUp, RetryPolicy};
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::api::kind::BoxError;
 use crate::engine::jobs::tries::Plan;
 use crate::format::json::Migrate;
-use crate::shell::transaction::steps::children::ChildCall;
+use crate::shell::transaction::steps::origin::ChildCall;
 use crate::types::retry::{Retry, RetryPolicy};
 use crate::types::step_limit::Limit;
 

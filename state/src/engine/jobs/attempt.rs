@@ -571,11 +571,14 @@ impl AttemptState {
     pub(crate) fn announce(&mut self, now_ms: u64) -> Due {
         let steps = self.backoffs.iter_mut();
         let due = steps.filter_map(|(step, it)| it.announce(now_ms).then(|| step.clone()));
-        Due {
+        let mut due = Due {
             steps: due.collect(),
-            wait: (self.waits.values_mut())
-                .fold(false, |any, it| it.pending.announce(now_ms) || any),
+            wait: false,
+        };
+        for wait in self.waits.values_mut() {
+            due.wait |= wait.pending.announce(now_ms);
         }
+        due
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::origin::Caller;
+use super::origin::{Caller, ChildCall};
 use super::runs::decode;
 use super::{Steps, text};
 use crate::engine::jobs::record::Failed;
@@ -18,12 +18,12 @@ use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
+use crate::shell::transaction::changes::Changes;
 use crate::types::error::Error;
 use crate::types::ids::JobId;
 use crate::types::items::Items;
-use crate::types::limits::RUN_OUTCOME_RETENTION;
 use crate::wire::encode;
-use crate::wire::runs::{Invocation, Relatives};
+use crate::wire::runs::Relatives;
 
 /// The messages for so many children fit one commit.
 const CHILDREN_PER_PAGE: usize = 128;
@@ -35,19 +35,7 @@ const WAKE_DELAY_PER_CHILD: Duration = Duration::from_millis(5);
 const MAX_WAKE_DELAY: Duration = Duration::from_secs(5);
 /// Operators see so many of the children that a job waits for.
 const LISTED_CHILDREN: usize = 8;
-const MISSING: &str = "it no longer exists, because its entity was deleted or restored";
-
-/// The run that a step starts and awaits.
-#[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
-pub struct ChildCall {
-    /// What runs, and where.
-    pub invocation: Invocation,
-    /// The child is aborted so long after its entity has got it.
-    pub timeout: Option<Duration>,
-    /// Whether it continues after its parent has ended or failed.
-    pub is_detached: bool,
-}
+const DELETED: &str = "its entity was deleted";
 
 /// The attempt with this id should ask for this step again.
 pub(crate) type DueChild = (JobId, String);
@@ -78,7 +66,7 @@ impl Reader<'_> {
     }
 
     /// The children of all the entity's jobs that have yet to report their end.
-    pub(super) async fn open_children(&self) -> Result<Vec<Child>, Error> {
+    async fn open_children(&self) -> Result<Vec<Child>, Error> {
         self.children_where(CHILDREN, |child| child.outcome.is_none())
             .await
     }
@@ -239,38 +227,7 @@ impl Steps<'_> {
         Ok(!view.children_where(&ended, is_awaited).await?.is_empty())
     }
 
-    /// Carries out a message of another owner, or of this one.
-    pub(crate) async fn receive(&mut self, message: Message) -> Result<Option<DueChild>, Error> {
-        match message {
-            Message::Ended {
-                parent,
-                token,
-                outcome,
-            } => return self.take_end(parent, token, outcome).await,
-            Message::Start {
-                job,
-                run,
-                timeout_ms,
-            } => self.start_child(&job, *run, timeout_ms).await?,
-            Message::Abort { job, token, reason } => self.abort_child(&job, token, reason).await?,
-            Message::Check { job, token, parent } => {
-                let run = self.view().run(&job).await?;
-                if run.is_none_or(|run| run.token != token) {
-                    self.send_end(parent, token, Err(MISSING.to_owned()))?;
-                }
-            }
-            Message::Sweep(sweep) => self.sweep(sweep).await?,
-            Message::Forget {
-                job,
-                token,
-                work: None,
-            } => self.forget_run(&job, token).await?,
-            forget @ Message::Forget { .. } => self.send_to_self(&forget, RUN_OUTCOME_RETENTION)?,
-        }
-        Ok(None)
-    }
-
-    async fn take_end(
+    pub(super) async fn take_end(
         &mut self,
         parent: Parent,
         token: u64,
@@ -352,7 +309,7 @@ impl Steps<'_> {
         Ok(())
     }
 
-    pub(super) fn abort(&mut self, child: Child, reason: &str) -> Result<(), Error> {
+    fn abort(&mut self, child: Child, reason: &str) -> Result<(), Error> {
         if child.is_detached || mutated(Mutant::ChildOutlivesParent) {
             return Ok(());
         }
@@ -364,7 +321,7 @@ impl Steps<'_> {
         self.send(child.entity, &abort, Duration::ZERO)
     }
 
-    async fn sweep(&mut self, mut sweep: Sweep) -> Result<(), Error> {
+    pub(super) async fn sweep(&mut self, mut sweep: Sweep) -> Result<(), Error> {
         let family = self.family(&sweep.job).await?;
         let round = family.filter(|it| it.id == sweep.family).map(|it| it.round);
         let items = Items::prefix(child_rows(sweep.family)).after(&sweep.after);
@@ -404,5 +361,36 @@ impl Steps<'_> {
             (None, _) => return Ok(()),
         }
         self.send_to_self(&Message::Sweep(sweep), delay)
+    }
+
+    /// If the transaction has deleted the entity, tells the parents of its runs, and aborts the children of its jobs.
+    pub(crate) async fn end_deleted_runs(&mut self) -> Result<(), Error> {
+        let head = self.writer.changes.deleted_head.clone();
+        let Some(head) = head.filter(|_| !mutated(Mutant::DeletionLeavesFamily)) else {
+            return Ok(());
+        };
+        let unchanged = Changes::default();
+        let stored = Reader {
+            head: &head,
+            locked: Some((self.lock, &unchanged)),
+            ..self.view()
+        };
+        let mut runs = Vec::new();
+        for job in head.jobs.keys().chain(head.kept.keys()) {
+            runs.extend(stored.run(job).await?.map(|run| (job, run)));
+        }
+        let children = stored.open_children().await?;
+        for (job, run) in runs {
+            let is_own = head.jobs.get(job).copied() == self.writer.changes.attempt;
+            if is_own || run.parent.is_some() {
+                let outcome = self.outcome_of_run(job, DELETED).await?;
+                self.report(job, run, outcome)?;
+            }
+        }
+        let aborted = (children.into_iter())
+            .try_for_each(|child| self.abort(child, "the entity of its parent was deleted"));
+        aborted.map_err(|error| {
+            error.map_message(|text| text + "; cancel the jobs with many children first")
+        })
     }
 }

@@ -10,6 +10,7 @@
 //! | [`outcomes`] | the results and failures of jobs |
 //! | [`runs`] | starts and ends the jobs that have an argument |
 //! | [`children`] | starts the children of a job, takes their ends, and aborts them |
+//! | [`run_messages`] | carries out what parents and children send each other |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`order`] | the order in which a job gets its outcomes |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
@@ -36,6 +37,7 @@ pub(crate) mod permits;
 pub(crate) mod position;
 pub(crate) mod replay;
 pub(crate) mod results;
+mod run_messages;
 mod runs;
 pub(crate) mod signals;
 mod tickets;

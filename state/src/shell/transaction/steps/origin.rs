@@ -1,7 +1,9 @@
 //! Where a program calls a step or a wait, and in which turn it gets the outcome.
 
-use super::children::ChildCall;
+use std::time::Duration;
+
 use crate::engine::jobs::attempt::Receiver;
+use crate::wire::runs::Invocation;
 
 /// Who begins a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +17,18 @@ pub enum Caller {
     Update,
     /// A running try, which a planned move does not hold up either.
     Try,
+}
+
+/// The run that a step starts and awaits.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+pub struct ChildCall {
+    /// What runs, and where.
+    pub invocation: Invocation,
+    /// The child is aborted so long after its entity has got it.
+    pub timeout: Option<Duration>,
+    /// Whether it continues after its parent has ended or failed.
+    pub is_detached: bool,
 }
 
 /// Where the program calls a step or a wait.

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::{Steps, text};
 use crate::format::causes::{Work, WorkItem};
 use crate::format::record::RecordKey;
-use crate::format::steps::{SEED, UNMARKED, kept_map_of, map_of, step_row};
+use crate::format::steps::{HANDLER, RESUMED, SEED, UNMARKED, kept_map_of, map_of, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
@@ -178,6 +178,23 @@ impl Steps<'_> {
 
     pub(super) async fn is_unmarked(&self, job: &str) -> Result<bool, Error> {
         Ok(self.get(job, UNMARKED).await?.is_some())
+    }
+
+    /// The handler of a failure gets new ids after each resumption, or an outside service would take its requests for repeats.
+    pub(super) async fn id_of_step(
+        &self,
+        attempt: &Attempt,
+        seed: Bytes,
+        name: &str,
+    ) -> Result<String, Error> {
+        let (job, mut seed) = (&attempt.name, Vec::from(seed));
+        if attempt.failure.is_some()
+            && let Some(resumed) = self.get(job, RESUMED).await?
+            && self.get(job, &[HANDLER, name].concat()).await?.is_some()
+        {
+            seed.extend(resumed.data);
+        }
+        Ok(IdPrefix::new(self.writer.key, &seed).step_id(name))
     }
 }
 

@@ -1,12 +1,9 @@
 //! Begins and finishes steps (rules W1 and W10).
 
-use bytes::Bytes;
-
 use super::origin::{Caller, InTurn, Origin};
-use super::permits::IdPrefix;
 use super::{Steps, json, parse};
 use crate::format::record::State;
-use crate::format::steps::{Begun, HANDLER, RESUMED, SEED, StoredError, begun_row, step_row};
+use crate::format::steps::{Begun, HANDLER, SEED, StoredError, begun_row, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::counters::Count;
 use crate::shell::transaction::access::check_row;
@@ -137,23 +134,6 @@ impl Steps<'_> {
             retry_ms: now_ms + MOVE_BACKOFF_MS,
             ..Begun::default()
         }))
-    }
-
-    /// The handler of a failure gets new ids after each resumption, or an outside service would take its requests for repeats.
-    pub(super) async fn id_of_step(
-        &self,
-        attempt: &Attempt,
-        seed: Bytes,
-        name: &str,
-    ) -> Result<String, Error> {
-        let (job, mut seed) = (&attempt.name, Vec::from(seed));
-        if attempt.failure.is_some()
-            && let Some(resumed) = self.get(job, RESUMED).await?
-            && self.get(job, &[HANDLER, name].concat()).await?.is_some()
-        {
-            seed.extend(resumed.data);
-        }
-        Ok(IdPrefix::new(self.writer.key, &seed).step_id(name))
     }
 
     /// Records the result of a step, unless this transaction has ended the job. Returns its turn.

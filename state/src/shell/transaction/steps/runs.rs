@@ -6,17 +6,15 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{Steps, text};
-use crate::engine::jobs::lifecycle::Phase;
 use crate::format::head::StoredMessage;
 use crate::format::record::{RecordKey, State};
 use crate::format::runs::{
-    Message, Parent, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, queued_row, run_row,
+    Message, Parent, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, run_row,
 };
 use crate::format::steps::{SHARED_MAP, failure_row, result_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
-use crate::shell::transaction::changes::Changes;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::items::Items;
 use crate::types::limits::{MAX_JOBS, MAX_RUNS, RUN_OUTCOME_RETENTION};
@@ -24,9 +22,8 @@ use crate::wire::causes::refusal;
 use crate::wire::encode;
 
 /// Each generation of children has so many places more than the one before, so that ancestors never take all of them.
-const PLACES_PER_DEPTH: usize = 4;
-const CANCELLED: &str = "it was cancelled";
-const DELETED: &str = "its entity was deleted";
+pub(super) const PLACES_PER_DEPTH: usize = 4;
+pub(super) const CANCELLED: &str = "it was cancelled";
 
 pub(super) fn decode<T: DeserializeOwned>(row: &State) -> Result<T, Error> {
     postcard::from_bytes(&row.data)
@@ -66,12 +63,12 @@ impl Steps<'_> {
         self.send(self.writer.key.clone(), message, delay)
     }
 
-    fn put_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
+    pub(super) fn put_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
         self.put_shared(run_row(job), Some(text(encode(run))))
     }
 
     /// Whether a run with so many ancestors may begin before another run of the entity ends.
-    fn has_room_for_run(&self, depth: u8) -> bool {
+    pub(super) fn has_room_for_run(&self, depth: u8) -> bool {
         let head = self.writer.content.head();
         let names = head.jobs.keys().chain(head.kept.keys());
         let runs = names.filter(|job| function_of(job).is_some()).count();
@@ -79,12 +76,12 @@ impl Steps<'_> {
         runs < MAX_RUNS + PLACES_PER_DEPTH * depth
     }
 
-    fn has_room_for_job(&self) -> bool {
+    pub(super) fn has_room_for_job(&self) -> bool {
         let head = self.writer.content.head();
         head.jobs.len() + head.kept.len() < MAX_JOBS
     }
 
-    fn begin_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
+    pub(super) fn begin_run(&mut self, job: &str, run: &Run) -> Result<(), Error> {
         self.writer.begin_job(job, run.policy);
         self.writer.note_if_overdue(job);
         self.put_run(job, run)
@@ -115,66 +112,6 @@ impl Steps<'_> {
         }
         run.token = self.writer.records.node.new_id();
         self.begin_run(job, &run)
-    }
-
-    /// Starts or queues a child. One that exists gets the new address: it was kept after an abort, or its parent was restored.
-    pub(super) async fn start_child(
-        &mut self,
-        job: &str,
-        mut run: Run,
-        timeout_ms: Option<u64>,
-    ) -> Result<(), Error> {
-        if let Some(timeout) = timeout_ms.map(Duration::from_millis) {
-            let abort = Message::Abort {
-                job: job.to_owned(),
-                token: run.token,
-                reason: format!("it has timed out after {timeout:?}"),
-            };
-            self.send_to_self(&abort, timeout)?;
-        }
-        if let Some(earlier) = self.view().run(job).await? {
-            run.queued_ms = earlier.queued_ms;
-            if run.queued_ms.is_some() || self.phase(job).await? != Phase::Absent {
-                return self.put_run(job, &run);
-            }
-            // It has left its parent, and an operator has retried or discarded it since.
-            let outcome = self.outcome_of_run(job, CANCELLED).await?;
-            return self.report(job, run, outcome);
-        }
-        let may_get_room = MAX_RUNS + PLACES_PER_DEPTH * usize::from(run.depth) <= MAX_JOBS;
-        if may_get_room && !self.has_room_for_run(run.depth) {
-            let now_ms = self.writer.records.node.now_ms();
-            run.queued_ms = Some(now_ms);
-            let row = queued_row(job, run.depth, now_ms);
-            self.put_shared(row, Some(text(job.to_owned())))?;
-            return self.put_run(job, &run);
-        }
-        if self.has_room_for_job() {
-            return self.begin_run(job, &run);
-        }
-        let reason = format!("its entity has {MAX_JOBS} jobs already; use more keys");
-        self.report(job, run, Err(reason))
-    }
-
-    /// Makes a child fail for good, so that it compensates.
-    pub(super) async fn abort_child(
-        &mut self,
-        job: &str,
-        token: u64,
-        reason: String,
-    ) -> Result<(), Error> {
-        let run = self.view().run(job).await?;
-        let Some(mut run) = run.filter(|run| run.token == token && run.parent.is_some()) else {
-            return Ok(());
-        };
-        if let Some(since_ms) = run.queued_ms {
-            self.put_shared(queued_row(job, run.depth, since_ms), None)?;
-            return self.report(job, run, Err(reason));
-        }
-        self.fail_job(job, &reason).await?;
-        run.aborted = Some(reason);
-        self.put_run(job, &run)?;
-        self.leave_parent_if_aborted(job).await
     }
 
     /// A child that is kept stays for the operator. If it is also aborted, as by its timeout, its parent must not wait for that.
@@ -227,7 +164,11 @@ impl Steps<'_> {
         self.admit_queued().await
     }
 
-    async fn outcome_of_run(&self, job: &str, otherwise: &str) -> Result<RunOutcome, Error> {
+    pub(super) async fn outcome_of_run(
+        &self,
+        job: &str,
+        otherwise: &str,
+    ) -> Result<RunOutcome, Error> {
         let view = self.view();
         if let Some(reason) = view.one_row(SHARED_MAP, &failure_row(job)).await? {
             return Ok(Err(String::from_utf8_lossy(&reason.data).into_owned()));
@@ -240,7 +181,12 @@ impl Steps<'_> {
     }
 
     /// Sends the outcome to the parent, or else keeps it for those who ask.
-    fn report(&mut self, job: &str, mut run: Run, outcome: RunOutcome) -> Result<(), Error> {
+    pub(super) fn report(
+        &mut self,
+        job: &str,
+        mut run: Run,
+        outcome: RunOutcome,
+    ) -> Result<(), Error> {
         let token = run.token;
         if let Some(parent) = run.parent {
             self.writer.remove_shared(&run_row(job));
@@ -270,45 +216,5 @@ impl Steps<'_> {
         run.queued_ms = None;
         self.put_shared(item, None)?;
         self.begin_run(&job, &run)
-    }
-
-    pub(super) async fn forget_run(&mut self, job: &str, token: u64) -> Result<(), Error> {
-        let run = self.view().run(job).await?;
-        if run.is_some_and(|run| run.token == token) && self.phase(job).await? == Phase::Absent {
-            self.writer.remove_shared(&run_row(job));
-            self.writer.remove_outcome(job);
-        }
-        Ok(())
-    }
-
-    /// If the transaction has deleted the entity, tells the parents of its runs, and aborts the children of its jobs.
-    pub(crate) async fn end_deleted_runs(&mut self) -> Result<(), Error> {
-        let head = self.writer.changes.deleted_head.clone();
-        let Some(head) = head.filter(|_| !mutated(Mutant::DeletionLeavesFamily)) else {
-            return Ok(());
-        };
-        let unchanged = Changes::default();
-        let stored = Reader {
-            head: &head,
-            locked: Some((self.lock, &unchanged)),
-            ..self.view()
-        };
-        let mut runs = Vec::new();
-        for job in head.jobs.keys().chain(head.kept.keys()) {
-            runs.extend(stored.run(job).await?.map(|run| (job, run)));
-        }
-        let children = stored.open_children().await?;
-        for (job, run) in runs {
-            let is_own = head.jobs.get(job).copied() == self.writer.changes.attempt;
-            if is_own || run.parent.is_some() {
-                let outcome = self.outcome_of_run(job, DELETED).await?;
-                self.report(job, run, outcome)?;
-            }
-        }
-        let aborted = (children.into_iter())
-            .try_for_each(|child| self.abort(child, "the entity of its parent was deleted"));
-        aborted.map_err(|error| {
-            error.map_message(|text| text + "; cancel the jobs with many children first")
-        })
     }
 }
