@@ -284,6 +284,8 @@ declare_mutants! {
     UnsentCallWaits = "unsent-call-waits",
     /// A commit of entities waits for a deposed leader until gossip suspects it (rule C7).
     CommitWaitsForFormerLeader = "commit-waits-for-former-leader",
+    /// So does any other proposal (rule C7).
+    ProposalWaitsForFormerLeader = "proposal-waits-for-former-leader",
     /// A leader answers a barrier without asking a quorum (rule R7).
     DeposedLeaderAnswersBarrier = "deposed-leader-answers-barrier",
     /// A barrier takes the result of a request that began before it (rule R7).

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use funk::limits::MAX_REQUEST_BYTES;
 use funk::{
-    AcquireError, Answer, CallError, Client, Cluster, Event, NodeId, Notice, OwnedShard, Request,
-    Service, ServiceError, ServiceRequest, Storage,
+    AcquireError, Answer, CallError, Client, Cluster, Event, NodeId, Notice, OwnedShard,
+    ProposeError, Proposed, Request, Service, ServiceError, ServiceRequest, Storage,
 };
 use tokio::sync::Notify;
 
@@ -615,5 +615,42 @@ fn c7_a_proposal_waits_for_the_response_of_a_leader_that_has_left() {
         let leave = leader.shutdown(Duration::from_secs(8));
         let (proposed, ..) = tokio::join!(proposer.propose("entry"), leave, release);
         proposed.unwrap();
+    });
+}
+
+/// Proposes an entry whose response is held back until `delay` after another node leads.
+async fn propose_to_former_leader(delay: Duration) -> Result<Proposed, ProposeError> {
+    let mut world = three(11, &Diary::default()).await;
+    let late = BadLink::new(world.network.transport(), Duration::ZERO);
+    let proposer = |builder: funk::Builder| builder.transport(late.clone());
+    world.start_with(4, Storage::memory(), proposer).await;
+    world.settled().await;
+    let proposer = &world.node(4).cluster;
+    let leader = &world.nodes[&world.leader()].cluster;
+    let held_back = late.gate.lock().await;
+    let release = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let mut events = proposer.events();
+        leader.step_down();
+        while !matches!(
+            events.next().await.unwrap(),
+            Notice::Event(Event::LeaderChanged { .. })
+        ) {}
+        tokio::time::sleep(delay).await;
+        drop(held_back);
+    };
+    tokio::join!(proposer.propose("entry"), release).0
+}
+
+#[test]
+fn c7_a_proposal_waits_for_a_former_leader_only_briefly() {
+    simulate(async {
+        let prompt = propose_to_former_leader(Duration::from_millis(700)).await;
+        prompt.unwrap();
+    });
+    simulate(async {
+        // Longer than the lease of a quiet cluster, and shorter than the proposal's deadline.
+        let late = propose_to_former_leader(Duration::from_secs(5)).await;
+        assert!(matches!(late, Err(ProposeError::Ambiguous(_))), "{late:?}");
     });
 }

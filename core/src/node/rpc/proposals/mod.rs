@@ -36,6 +36,8 @@ use open_writes::{Write, WriteId};
 
 /// Backoff between attempts. Any change of routes cuts it short.
 const BACKOFF: Duration = Duration::from_millis(5);
+/// How long a proposal waits for a former leader, unless a lease is longer (rule C7).
+const FORMER_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default, PartialEq, Debug)]
 struct ProposeRequest {
@@ -275,15 +277,17 @@ async fn forward(
             }
         }
     };
-    // Rule C7: the store of the entities sends an ambiguous entry again, so waiting for a former leader would only delay it.
-    let is_repeated = request.guard.is_none()
-        && is_extension_entry(&request.bytes)
-        && !mutated(Mutant::CommitWaitsForFormerLeader);
-    let term = is_repeated.then_some(routes.leader_term);
+    let given_up = async {
+        tokio::select! {
+            biased;
+            reason = abandoned(node, leader, to) => reason,
+            () = superseded(node, leader, routes.leader_term, &request) => "another node leads now",
+        }
+    };
     let result: Result<Bytes, RpcError> = tokio::select! {
         biased;
         result = exchange => result,
-        reason = abandoned(node, leader, to, term) => {
+        reason = given_up => {
             return match is_sent {
                 true => ProposeResponse::Unknown(reason.to_owned()),
                 false => ProposeResponse::NotLeader,
@@ -299,13 +303,8 @@ async fn forward(
 }
 
 /// Resolves when the leader is suspected, or [`FINAL_RESPONSE_TIMEOUT`] after it has left or changed its address (rule C7). It may
-/// have appended the entry, but no response will arrive. With a `term`, it also resolves when another node leads a later one.
-async fn abandoned(
-    node: &Node,
-    leader: &NodeId,
-    at: &PeerAddr,
-    term: Option<Term>,
-) -> &'static str {
+/// have appended the entry, but no response will arrive.
+async fn abandoned(node: &Node, leader: &NodeId, at: &PeerAddr) -> &'static str {
     let mut changes = node.changes.subscribe();
     loop {
         let routes = node.routes.load_full();
@@ -316,10 +315,6 @@ async fn abandoned(
         if routes.unreachable.contains(leader) {
             return "it stopped responding";
         }
-        let has_successor = routes.leader.as_ref().is_some_and(|now| now != leader);
-        if has_successor && term.is_some_and(|term| term < routes.leader_term) {
-            return "another node leads now";
-        }
         if routes.has_moved(at) {
             node.environment.sleep(FINAL_RESPONSE_TIMEOUT).await;
             return "it changed its address";
@@ -327,6 +322,28 @@ async fn abandoned(
         if changes.changed().await.is_err() {
             return "this node was stopped";
         }
+    }
+}
+
+/// Resolves when another node leads a later term, and the former leader has had its time to respond (rule C7).
+async fn superseded(node: &Node, leader: &NodeId, term: Term, request: &ProposeRequest) {
+    let mut changes = node.changes.subscribe();
+    let has_successor = |_: &u64| {
+        let routes = node.routes.load();
+        term < routes.leader_term && routes.leader.as_ref().is_some_and(|now| now != leader)
+    };
+    // `abandoned` reports that this node has stopped.
+    _ = changes.wait_for(has_successor).await;
+    // The store of the entities sends an ambiguous entry again, so waiting would only delay it.
+    let is_repeated = request.guard.is_none() && is_extension_entry(&request.bytes);
+    if mutated(match is_repeated {
+        true => Mutant::CommitWaitsForFormerLeader,
+        false => Mutant::ProposalWaitsForFormerLeader,
+    }) {
+        std::future::pending().await
+    } else if !is_repeated {
+        let timeout = FORMER_LEADER_TIMEOUT.max(node.status.load().failover.time);
+        node.environment.sleep(timeout).await;
     }
 }
 
