@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::Request;
 use axum::routing::{get, post};
-use funk_cluster::{App, BoxError, Entity, EntityClient, Kind, Message, key};
+use funk_cluster::{
+    App, BoxError, Entity, EntityClient, GiveUp, Job, JobFunction, Kind, Message, key,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -115,4 +117,29 @@ async fn a_panic_during_the_start_fails_the_test() {
 /// Compiles only if a program can spawn its `App`.
 fn _run_is_send(app: App) -> impl Send {
     app.run()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_can_return_the_error_of_a_run() {
+    const CHECK: JobFunction<String, String> = JobFunction::new("page", "check");
+    async fn check(job: Job<()>, text: String) -> Result<String, BoxError> {
+        if text == "slow" {
+            job.sleep("pause", SECOND * 3600).await?;
+        }
+        Err(GiveUp::new("the password is wrong").into())
+    }
+    let app = App::from_fn(key::path_segment(1), |cluster| {
+        let client = EntityClient::from(cluster);
+        let asker = client.clone();
+        let run = |text: String| async move { client.run(CHECK, "a", &text).await };
+        let result = || async move { asker.run_result(CHECK, "a", "unknown", SECOND).await };
+        Router::new().route("/run", post(run).get(result))
+    });
+    let app = app.kind(Kind::new("page").function(CHECK, check));
+    let app = app.test().await;
+    let failed = app.post("/run", "wrong").await;
+    assert_eq!(failed.status(), 500);
+    assert!(!failed.body().contains("password"), "{failed:?}");
+    assert_eq!(app.post("/run", "slow").await.status(), 504);
+    assert_eq!(app.get("/run").await.status(), 404);
 }

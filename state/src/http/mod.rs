@@ -34,6 +34,7 @@ use crate::api::client::CAUSE;
 use crate::api::entities::{Entities, EntitiesBuilder};
 use crate::api::entity::Entity;
 use crate::api::kind::EntityState;
+use crate::api::runs::RunError;
 use crate::api::snapshot::Snapshot;
 use crate::format::record::CallId;
 use crate::mutants::{Mutant, mutated};
@@ -381,12 +382,31 @@ pub fn respond(error: &Error, is_grpc: bool) -> Response<Body> {
 /// says nothing about what the handler did before.
 impl IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
-        if let Some(execution) = Execution::current() {
-            execution.report_failure();
-        }
-        error_response(statuses(&self).0, None, true, self.to_string())
-            .map(axum_core::body::Body::new)
+        handler_error(statuses(&self).0, self.to_string())
     }
+}
+
+/// Lets a handler pass on the error of a run with `?`. The reason of a failure is only logged, because it may not be meant for clients.
+impl IntoResponse for RunError {
+    fn into_response(self) -> axum_core::response::Response {
+        match self {
+            Self::Failed(reason) => {
+                tracing::warn!(%reason, "a route has awaited a run that has failed");
+                let text = "the run has failed; the node's log has the reason";
+                handler_error(StatusCode::INTERNAL_SERVER_ERROR, text.to_owned())
+            }
+            Self::Running(_) => handler_error(StatusCode::GATEWAY_TIMEOUT, self.to_string()),
+            Self::NotFound => handler_error(StatusCode::NOT_FOUND, self.to_string()),
+            Self::Call(error) => error.into_response(),
+        }
+    }
+}
+
+fn handler_error(status: StatusCode, text: String) -> axum_core::response::Response {
+    if let Some(execution) = Execution::current() {
+        execution.report_failure();
+    }
+    error_response(status, None, true, text).map(axum_core::body::Body::new)
 }
 
 impl<T: EntityState, S: Send + Sync> FromRequestParts<S> for Entity<T> {
