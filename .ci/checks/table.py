@@ -334,10 +334,14 @@ FULL = [
     ),
     full(
         "getting-started",
-        "the commands of docs/learning/getting-started.md, word for word, in each language",
-        '.ci/tool site.getting_started "$funk" --shop "$examples/shop"',
+        "the commands of *Getting started* and *A first workflow*, word for word, in each language",
+        """.ci/tool site.getting_started "$funk" --shop "$examples/shop"
+        .ci/tool site.first_workflow "$funk" --shop "$examples/first_workflow" """,
         load=Load.CLOCK, after=("build",), uses=(*PROGRAM, "funk-cluster"), tools=("node", "curl"),
-        paths=("docs/learning/getting-started.md", "README.md", "cluster/examples/shop.rs", "sdk/python", "sdk/typescript"),
+        paths=(
+            "docs/learning/getting-started.md", "docs/learning/first-workflow.md", "README.md", "cluster/examples/shop.rs",
+            "cluster/examples/first_workflow.rs", "sdk/python", "sdk/typescript",
+        ),
     ),
     full(
         "deploy",

@@ -3,7 +3,7 @@
 Each paragraph of a block of Rust, Python or TypeScript must occur in one of SOURCES, apart from layout and comments. A block that is
 marked as in `rust,ignore` is exempt, unless it is the first of its page. The tests of the quick starts run their blocks themselves.
 
-The Python and TypeScript of *Getting started* count as sources too, because `.ci/full getting-started` runs them.
+The Python and TypeScript of *Getting started* and *A first workflow* count as sources too, because `.ci/full getting-started` runs them.
 """
 
 import re
@@ -17,6 +17,7 @@ from ..project import ROOT
 SOURCES = {
     "rust": [
         "cluster/tests/cluster/manual.rs",
+        "cluster/examples/first_workflow.rs",
         "cluster/examples/invoices/main.rs",
         "cluster/examples/invoices/simulation.rs",
         "cluster/examples/shop.rs",
@@ -28,7 +29,7 @@ SOURCES = {
 }
 ALIASES = {"rs": "rust", "py": "python", "typescript": "ts", "javascript": "ts", "js": "ts"}
 QUICK_STARTS = {"docs/learning/python.md", "docs/learning/typescript.md"}
-GETTING_STARTED = "docs/learning/getting-started.md"
+PAGES_THAT_RUN = ("docs/learning/getting-started.md", "docs/learning/first-workflow.md")
 QUICK_START = re.compile(r"^## Quick start$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 BLOCK = re.compile(r"^ *```(\w*)([^\n]*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 
@@ -64,7 +65,7 @@ def main() -> int:
         language: "".join(normalised((ROOT / file).read_text(encoding="utf-8"), language) for file in files)
         for language, files in SOURCES.items()
     }
-    for label, _, code in BLOCK.findall((ROOT / GETTING_STARTED).read_text(encoding="utf-8")):
+    for label, _, code in BLOCK.findall("".join((ROOT / page).read_text(encoding="utf-8") for page in PAGES_THAT_RUN)):
         if (language := ALIASES.get(label, label)) in ("python", "ts"):
             sources[language] += normalised(code, language)
     pages = ["README.md", *sorted(page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md"))]
