@@ -25,7 +25,7 @@ const SEARCHES = {
   'change data capture': 'building/changes',
   'actor': 'building/entities',
   'rate limit': 'building/step-limits',
-  'cron': 'building/entities',
+  'cron': 'building/timers',
   'websocket': 'building/rooms',
   'kubernetes': 'operating/production',
   'backup': 'operating/backups',
