@@ -174,8 +174,8 @@ GATE = [
         "typescript-quickstart",
         "the npm packages, and the manual's quick start in a clean project",
         '.ci/tool sdks.typescript "$funk" quickstart',
-        load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, "docs/learning/typescript.md"), tools=("node",),
-        job="typescript",
+        load=Load.CLOCK, after=("program",), uses=PROGRAM, tools=("node",), job="typescript",
+        paths=(*TYPESCRIPT_SDK, "docs/learning/typescript.md", "docs/learning/getting-started.md"),
     ),
     gate(
         "rust-workflows",

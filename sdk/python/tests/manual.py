@@ -75,6 +75,13 @@ async def reserve(item: AsyncEntity[int], message: Reserve) -> int:
     return left
 
 
+@app.post("/stock/{product}")
+async def restock(item: Annotated[AsyncEntity[int], stock.keyed_by("product")], count: int) -> int:
+    total = await item.get() + count
+    item.set(total)
+    return total
+
+
 @orders.timer("unpaid")
 async def expire(order: AsyncEntity[Order]) -> None:
     order.delete()

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/learning/python.md in a clean project, outside the checkout and without cargo."""
+"""Runs the blocks of docs/learning/python.md in the project of *Getting started*, outside the checkout and without cargo."""
 
 import os
 import re
@@ -15,10 +15,12 @@ from funk_cluster.testing import program
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/learning/python.md").read_text().partition("## Getting the entity")[0]
-INSTALL, DEV, CURL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
-# The page sends its reader to Getting started for the wheel.
-[BUILD_WHEEL] = re.findall(r"^.* pip wheel .*", (ROOT / "docs/learning/getting-started.md").read_text(), re.MULTILINE)
-FILES = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))
+INSTALL, TEST, CHAOS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+GETTING_STARTED = (ROOT / "docs/learning/getting-started.md").read_text()
+[CREATE] = re.findall(r"^.* pip wheel [^`]*", GETTING_STARTED, re.MULTILINE)
+[DEV] = re.findall(r"^funk dev .*uvicorn.*", GETTING_STARTED.replace(" --console 8090", ""), re.MULTILINE)
+[SHOP] = re.findall(r"```python\n(.*?)```", GETTING_STARTED, re.DOTALL)
+FILES = {"shop.py": SHOP, **dict(re.findall(r"```python\n# (\S+)\n(.*?)```", PAGE, re.DOTALL))}
 ACTIVATE = ". .venv/bin/activate\n"
 
 pytestmark = pytest.mark.timeout(900)
@@ -54,9 +56,8 @@ def installed() -> Iterator[Path]:
         (clone / "target/debug").mkdir(parents=True)
         (clone / "target/debug/funk").symlink_to(program())
         (clone / "sdk").symlink_to(ROOT / "sdk")
-        run(f"export PYTHONDONTWRITEBYTECODE=1\n{BUILD_WHEEL}", clone)
-        run(f"cd ..\n{INSTALL}", clone)
-        yield Path(scratch, "counter")
+        run(f"export PYTHONDONTWRITEBYTECODE=1\n{CREATE}{INSTALL}", clone)
+        yield Path(scratch, "shop")
 
 
 @pytest.fixture
@@ -77,34 +78,32 @@ def test_the_wheel_has_a_true_tag_and_the_licences(installed: Path) -> None:
     assert licences == {path.name: path.read_bytes() for path in ROOT.glob("LICENSE-*")}
 
 
-def test_a_count_survives_a_restart(project: Path) -> None:
-    assert len(FILES["counter.py"].splitlines()) <= 15
-    for count in ("1", "2"):
+def test_a_cart_survives_a_restart(project: Path) -> None:
+    for cart in ('{"items":["figs"]}', '{"items":["figs","figs"]}'):
         with shell(ACTIVATE + DEV, project) as dev:
             try:
                 output = ""
                 while not (ready := re.search(r'"url":"(.*?)"', output)):
                     assert dev.stdout and (line := dev.stdout.readline()), output
                     output += line
-                assert run(CURL.replace("http://127.0.0.1:8080", f"--silent --noproxy '*' {ready[1]}"), project) == count
+                assert run(f"curl --silent --noproxy '*' -d figs {ready[1]}/carts/ann", project) == cart
             finally:
                 dev.terminate()
                 dev.communicate()
 
 
-def test_the_counter_passes_its_test(project: Path) -> None:
+def test_the_shop_passes_its_test(project: Path) -> None:
     assert "1 passed" in run(ACTIVATE + TEST, project)
 
 
 @pytest.mark.long
-def test_the_counter_passes_its_test_under_chaos(project: Path) -> None:
+def test_the_shop_passes_its_test_under_chaos(project: Path) -> None:
     output = run(ACTIVATE + CHAOS, project)
     assert "1 passed" in output and output.count('"kill"') >= 3
 
 
 @pytest.mark.long
-def test_only_chaos_catches_a_counter_in_memory(project: Path) -> None:
-    source = FILES["counter.py"].replace("await counter.get()", "counts.get(counter.key, 0)")
-    (project / "counter.py").write_text(source.replace("counter.set(count)", "counts[counter.key] = count") + "counts = {}\n")
+def test_only_chaos_catches_a_cart_in_memory(project: Path) -> None:
+    (project / "shop.py").write_text(SHOP.replace("cart.items.append(item)", "items.append(item); cart = Cart(items=items)") + "items = []\n")
     assert "1 passed" in run(ACTIVATE + TEST, project)
     assert re.search(r"assert \d+ == \d+", run(ACTIVATE + CHAOS, project, status=1))

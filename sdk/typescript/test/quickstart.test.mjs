@@ -1,4 +1,4 @@
-// Follows docs/learning/typescript.md in a clean project, with the packages in the folder PACKAGES. The tests build on each other.
+// Follows docs/learning/typescript.md in the project of *Getting started*, with the packages in the folder PACKAGES. The tests build on each other.
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -9,15 +9,18 @@ import { join } from 'node:path';
 import { after, test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 
-const page = readFileSync(new URL('../../../docs/learning/typescript.md', import.meta.url), 'utf8');
-const section = page.split('\n## ').find((text) => text.startsWith('Quick start'));
-const [install, counter, start, request, unitTest, runUnitTest, chaosTest, runChaosTest, inMemory, ...others] = [
-  ...section.matchAll(/^```\w+\n(.*?)^```/gms),
-].map(([, code]) => code);
-assert.deepEqual(others, [], 'each block of the quick start needs a test');
+const read = (page) => readFileSync(new URL(`../../../docs/learning/${page}.md`, import.meta.url), 'utf8');
+const blocksOf = (text) => [...text.matchAll(/^```\w+\n(.*?)^```/gms)].map(([, code]) => code);
+const gettingStarted = (text) => blocksOf(read('getting-started')).find((code) => code.includes(text));
+// The lines before these build the packages.
+const install = /^mkdir .*/ms.exec(gettingStarted('npm install'))[0];
+const [shop, start] = [gettingStarted('express()'), gettingStarted('node shop.mjs').replace(' --console 8090', '')];
+const section = read('typescript').split('\n## ').find((text) => text.startsWith('Test the shop'));
+const [unitTest, runUnitTest, chaosTest, runChaosTest, inMemory, ...others] = blocksOf(section);
+assert.deepEqual(others, [], 'each block of the section needs a test');
 
 const root = mkdtempSync(join(tmpdir(), 'funk-quickstart-'));
-const project = join(root, 'counter');
+const project = join(root, 'shop');
 cpSync(process.env.PACKAGES, join(root, 'funk-packages'), { recursive: true });
 
 const env = {
@@ -74,7 +77,7 @@ async function succeed(script, options) {
   return stdout;
 }
 
-const save = (code) => writeFileSync(join(project, code.match(/^\/\/ (\S+)/)[1]), code);
+const save = (code, name = code.match(/^\/\/ (\S+)/)[1]) => writeFileSync(join(project, name), code);
 
 test('the packages have no scripts, and ask the registry for nothing', async (t) => {
   const asked = [];
@@ -97,13 +100,12 @@ test('the packages have no scripts, and ask the registry for nothing', async (t)
   assert.doesNotMatch(readFileSync(join(options.cwd, 'package-lock.json'), 'utf8'), /hasInstallScript/);
 });
 
-test('a counter of at most 15 lines counts on after a restart', async () => {
-  await succeed(install, { cwd: root });
-  assert.ok(counter.trimEnd().split('\n').length <= 15);
-  save(counter);
-  for (const [count, signal] of [['1', 'SIGINT'], ['2', 'SIGTERM']]) {
+test('a cart survives a restart', async () => {
+  await succeed(install, { cwd: join(root, 'funk-packages') });
+  save(shop, 'shop.mjs');
+  for (const [items, signal] of [[['figs'], 'SIGINT'], [['figs', 'figs'], 'SIGTERM']]) {
     const { child, ready, ended } = shell(`exec ${start}`);
-    assert.equal(await succeed(request.replace('http://127.0.0.1:8080', await ready())), count);
+    assert.deepEqual(JSON.parse(await succeed(`curl -d figs ${await ready()}/carts/ann`)), { items });
     child.kill(signal);
     assert.equal((await ended).status, 0);
   }
@@ -111,9 +113,9 @@ test('a counter of at most 15 lines counts on after a restart', async () => {
 
 test('npx passes on the exit status, Ctrl-C and SIGTERM', async () => {
   const npx = 'exec npx --offline --no -- funk dev --nodes 1 --data-dir npx --key path:1';
-  assert.equal((await shell(`${npx} --test 'exit 7' -- node counter.mjs`).ended).status, 7);
+  assert.equal((await shell(`${npx} --test 'exit 7' -- node shop.mjs`).ended).status, 7);
   for (const stop of [(pid) => process.kill(-pid, 'SIGINT'), (pid) => process.kill(pid, 'SIGTERM')]) {
-    const { child, ready, ended } = shell(`${npx} -- node counter.mjs`, { detached: true });
+    const { child, ready, ended } = shell(`${npx} -- node shop.mjs`, { detached: true });
     await ready();
     assert.ok(survivors().length >= 4);
     stop(child.pid);
@@ -133,8 +135,8 @@ if (process.env.WITH_CHAOS) {
     await succeed(runChaosTest);
   });
 
-  test('the same chaos test catches a counter in memory', async () => {
-    save(counter.replace(/^.*counter\.update.*\n/m, inMemory));
+  test('the same chaos test catches a cart in memory', async () => {
+    save(shop.replace(/^.*cart\.update.*\n/m, inMemory), 'shop.mjs');
     const { status, stderr } = await shell(runChaosTest).ended;
     assert.equal(status, 1, stderr);
     assert.match(stderr, /\d+ !== \d+/);

@@ -4,7 +4,7 @@ import typescript from 'typescript-eslint';
 
 // Scripts for Node end in .mjs.
 const PAGES = ['**/*.js'];
-// docs/learning/typescript.md recommends this rule.
+// docs/building/sdk-reference.md recommends this rule.
 const DROPPED_RESULT = 'ExpressionStatement > AwaitExpression > CallExpression[callee.property.name=/^(signalJob|sendEvent)$/]';
 
 export default [

@@ -5,7 +5,7 @@
   tests        FastAPI, Flask and Django behind the real proxy, and LangGraph's conformance suite
   workflows    the scenarios of testing/suites/programs/workflow_scenarios.py, with a crash at each commit
   quickstart   builds the wheel, and follows docs/learning/python.md in a clean project, up to its chaos run
-  examples     that chaos run, also with a counter in memory; the examples under chaos (shop, room and search on both stores);
+  examples     that chaos run, also with a cart in memory; the examples under chaos (shop, room and search on both stores);
                200 turns of LangGraph
   versions     values, releases, calls and frameworks on the oldest and the newest supported Python
   pods         the shop with the flags, users and mounts of the manifests; it needs root

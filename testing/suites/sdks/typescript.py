@@ -7,7 +7,7 @@
   workflows    the scenarios of testing/suites/programs/workflow_scenarios.py, with a crash at each commit
   quickstart   builds the npm packages, or takes those in the folder $PACKAGES, and follows docs/learning/typescript.md in a clean project,
                up to its chaos run
-  examples     the same with that run, also with a counter in memory; the Hocuspocus example, the shop and the room under chaos,
+  examples     the same with that run, also with a cart in memory; the Hocuspocus example, the shop and the room under chaos,
                the last two on each store; calls through a crash, and the saves of 3,000 sockets through a restart
   servers      all sorts of handlers under Next.js, Bun and Hono
   pods         the shop with the flags, users and mounts of the manifests; it needs root
@@ -57,7 +57,7 @@ class Copy:
         self.sdk = root / "sdk/typescript"
         remove(self.sdk, root / "packages")
         copy_into(root, ROOT.glob("LICENSE-*"))
-        copy_into(root / "docs/learning", [ROOT / "docs/learning/typescript.md"])
+        copy_into(root / "docs/learning", [ROOT / "docs/learning" / page for page in ("getting-started.md", "typescript.md")])
         copy_into(self.sdk, [SOURCE / name for name in ("src", "test", "README.md", "pack.mjs", "package.json", "tsconfig.json")])
         (self.sdk / "node_modules").symlink_to(install())
 

@@ -30,7 +30,7 @@ SOURCES = {
 ALIASES = {"rs": "rust", "py": "python", "typescript": "ts", "javascript": "ts", "js": "ts"}
 QUICK_STARTS = {"docs/learning/python.md", "docs/learning/typescript.md"}
 PAGES_THAT_RUN = ("docs/learning/getting-started.md", "docs/learning/first-workflow.md")
-QUICK_START = re.compile(r"^## Quick start$.*?(?=^## )", re.DOTALL | re.MULTILINE)
+QUICK_START = re.compile(r"^## Test the shop$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 BLOCK = re.compile(r"^ *```(\w*)([^\n]*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 
 
