@@ -82,9 +82,9 @@ def write_cargo(folder: Path, funk: Path, shop: Path | None) -> None:
     (folder / "cargo").chmod(0o755)
 
 
-def open_terminal(processes: Processes, name: str, commands: str) -> Process:
+def open_terminal(processes: Processes, name: str, commands: str, folder: str = "funk") -> Process:
     # The nodes of the Rust program are jobs of the shell. The trap ends them if a command fails.
-    return processes.spawn(name, ["bash", "-ec", f"trap 'kill -9 $(jobs -pr) 2> /dev/null || true' EXIT\n{commands}"], cwd=processes.folder / "funk")
+    return processes.spawn(name, ["bash", "-ec", f"trap 'kill -9 $(jobs -pr) 2> /dev/null || true' EXIT\n{commands}"], cwd=processes.folder / folder)
 
 
 def expect_success(terminal: Process) -> None:
@@ -99,7 +99,7 @@ def run_beside_funk_dev(processes: Processes, commands: list[str]) -> None:
     # With this trap, the shell waits for `funk dev` after Ctrl-C, and takes its status.
     first = open_terminal(processes, "first terminal", "trap : INT\n" + "".join(commands[:split]))
     processes.until("`funk dev` to serve", lambda: READY in processes.log("first terminal"))
-    expect_success(open_terminal(processes, "requests", "".join(commands[split:])))
+    expect_success(open_terminal(processes, "requests", "".join(commands[split:]), "shop"))
     os.killpg(first.pid, signal.SIGINT)
     expect_success(first)
 
