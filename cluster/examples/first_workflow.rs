@@ -1,3 +1,5 @@
+#![allow(clippy::disallowed_methods, reason = "the manual shows plain tokio")]
+
 //! Fulfils orders with a workflow that outlasts crashes.
 use std::io::Write;
 use std::time::Duration;

@@ -35,7 +35,8 @@ def follow(language: str, funk: Path, shop: Path | None) -> None:
     commands = [create_project, *earlier, await_run_in_console(language), last]
     with followed(commands, language, funk, shop) as (project, output):
         if language == "rust":
-            expect((project / "src/main.rs").read_text() == EXAMPLE.read_text(), f"{PAGE} must show all of {EXAMPLE}")
+            _lints, _, program = EXAMPLE.read_text().partition("\n\n")
+            expect((project / "src/main.rs").read_text() == program, f"{PAGE} must show all of {EXAMPLE}")
         work, [result] = (project / "work.log").read_text(), RESULT.findall(last)
         expect(WORK.fullmatch(work), f"only `pack` should have run again, on another node:\n{work}")
         expect(result in output, f"the page promises {result!r}, but the commands have printed:\n{output}")
