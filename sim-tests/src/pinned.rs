@@ -113,7 +113,7 @@ pub const PINNED: &[Pin] = &[
     ),
     pin(
         TCP,
-        100,
+        970_031,
         "leader changed before the first ack",
         "the shortest phase of a hand-over, hit by a change of leader",
     ),
