@@ -537,6 +537,8 @@ funk::declare_mutants! {
     ParentsTakeAllPlaces = "parents-take-all-places",
     /// Each attempt starts the children again that it finds open (rule W35).
     ChildStartsAgain = "child-starts-again",
+    /// A child that starts again after a restore has other ids for its steps (rule W35).
+    RestoredChildGetsNewSeed = "restored-child-gets-new-seed",
     /// A job is suspended for a child that has just ended (rule W35).
     SuspensionMissesChild = "suspension-misses-child",
     /// The children of a job that has ended or failed go on (rule W35).
@@ -545,4 +547,8 @@ funk::declare_mutants! {
     LostChildGoesOn = "lost-child-goes-on",
     /// The deletion of an entity tells neither the parents nor the children of its jobs (rule W35).
     DeletionLeavesFamily = "deletion-leaves-family",
+    /// The end of a job does not wake those that wait for it (rule W36).
+    EndWakesNoWatcher = "end-wakes-no-watcher",
+    /// Work that sets itself again renews the age of its trace (rule E44).
+    TraceNeverEnds = "trace-never-ends",
 }

@@ -194,3 +194,13 @@ class Cluster(Processes):
         done = self.attempt(*words)
         expect(done.returncode == 0, f"funk {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
         return done.stdout
+
+
+class CallingCluster(Cluster):
+    """Its programs can start runs from routes without a key."""
+
+    def settings_of(self, node: Node) -> dict[str, Argument]:
+        return super().settings_of(node) | {"state-url-file": self.folder / f"{node.name}.url"}
+
+    def variables_of(self, node: Node) -> Variables:
+        return {**super().variables_of(node), "FUNK_STATE_URL_FILE": self.folder / f"{node.name}.url"}

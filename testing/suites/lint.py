@@ -17,8 +17,10 @@ from .tools import node_packages, python_packages
 SETTINGS = SUITES / "linters"
 TOOLS = TARGET / "linters"
 NODE = TOOLS / "node"
+# TypeScript also looks for imported packages there.
+TYPE_ROOTS = NODE / "node_modules/@types", NODE / "node_modules"
 # `sdks.python` checks the types of these against their real dependencies.
-TYPED_ELSEWHERE = ("sdk/python/", "examples/python/", "testing/suites/behaviours/programs/")
+TYPED_ELSEWHERE = ("sdk/python/", "examples/python/", "testing/suites/behaviours/programs/", "testing/suites/traces/programs/")
 
 
 def python_tools() -> Path:
@@ -61,7 +63,7 @@ def lint_javascript() -> None:
     # Node looks for packages beside the script.
     settings = shutil.copyfile(SETTINGS / "eslint.config.mjs", NODE / "eslint.config.mjs")
     run_linter(programs / "eslint", "--config", settings, "--max-warnings", "0", *files("*.js", "*.mjs", "*.cjs", "*.ts", "*.cts"))
-    run_linter(programs / "tsc", "--project", "sdk/typescript", "--noEmit", "--typeRoots", NODE / "node_modules/@types")
+    run_linter(programs / "tsc", "--project", "sdk/typescript", "--noEmit", "--typeRoots", ",".join(map(str, TYPE_ROOTS)))
 
 
 PARTS = {"install": install, "python": lint_python, "javascript": lint_javascript}

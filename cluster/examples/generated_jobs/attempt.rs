@@ -361,6 +361,7 @@ impl<const KIND: u8> Attempt<KIND> {
         number: Option<u32>,
     ) -> (String, Vec<&'a str>, &'a str) {
         let token = self.world.new_token();
+        tracing::debug!(token);
         self.note(
             "try",
             json!({ "name": step.name, "token": token, "id": id, "number": number }),

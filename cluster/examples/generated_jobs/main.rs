@@ -2,6 +2,8 @@
 //!
 //! Its arguments are a seed, and optionally a list of faults. Without the list, the seed's faults happen during a rollout.
 //!
+//! With the variable `SPANS`, it also logs the spans of tries.
+//!
 //! Each line of the standard input is a JSON array of [`Command`]s. The simulation obeys them, advances for a moment, and prints one line
 //! with the new events. It ends with its input.
 
@@ -10,6 +12,7 @@ mod bank;
 mod helper;
 mod orders;
 mod program;
+mod spans;
 mod world;
 
 use std::process::ExitCode;
@@ -23,6 +26,7 @@ use funk_cluster::sim::{Check, TestCluster};
 use funk_cluster::{App, BoxError, EntityClient, Job, Kind, key};
 use serde::Deserialize;
 use serde_json::json;
+use tracing::instrument::WithSubscriber;
 
 use attempt::{Attempt, Declined};
 use program::Program;
@@ -53,7 +57,7 @@ fn kind<const KIND: u8>(name: &str, release: u32) -> Kind<Flow<KIND>> {
     let mut kind = Kind::new(name).step_error::<Declined>("declined");
     for (job, version) in [("work", release), ("threads", release), ("unversioned", 1)] {
         kind = kind
-            .job(job, |job| Attempt::run(job, None))
+            .job(job, |job| run(job, None))
             .job_version(job, version);
         if name == "unmarked" {
             kind = kind.without_marks(job);
@@ -63,7 +67,16 @@ fn kind<const KIND: u8>(name: &str, release: u32) -> Kind<Flow<KIND>> {
 }
 
 async fn compensate<const KIND: u8>(job: Job<Flow<KIND>>, reason: String) -> Result<(), BoxError> {
-    Attempt::run(job, Some(reason)).await
+    run(job, Some(reason)).await
+}
+
+async fn run<const KIND: u8>(job: Job<Flow<KIND>>, reason: Option<String>) -> Result<(), BoxError> {
+    let world = job.dependency::<Node>().world;
+    let attempt = Attempt::run(job, reason);
+    match std::env::var_os("SPANS") {
+        Some(_) => attempt.with_subscriber(spans::logging_spans(world)).await,
+        None => attempt.await,
+    }
 }
 
 fn app(world: &World, release: u32) -> App {

@@ -26,6 +26,9 @@ pub trait Propagator: Send + Sync + 'static {
 
     /// Adds a new span, which has not been entered yet, to the trace named in a call's metadata.
     fn extract(&self, span: &Span, metadata: &Metadata);
+
+    /// Links a span that begins a new trace to the one that `metadata` names. The attempts of a long job begin new traces.
+    fn link(&self, _span: &Span, _metadata: &Metadata) {}
 }
 
 /// Joins the spans of each call into one trace from now on, across all nodes and clients that have a propagator.
@@ -181,7 +184,7 @@ fn work(owner: &NodeId, shard: ShardId, epoch: Epoch, caller: &NodeId) -> Span {
     )
 }
 
-/// For `funk-http`, whose requests carry their trace context in headers. Hidden: this may change in any release.
+/// For `funk-http` and `funk-state`, which keep trace contexts in headers and in rows. Hidden: this may change in any release.
 #[doc(hidden)]
 impl Metadata {
     /// Reads the trace context from headers. Empty if it is too long to send, since a request must not fail because of its
@@ -212,6 +215,16 @@ impl Metadata {
             follow(&**propagator, &span, &trace());
         }
         span
+    }
+
+    /// Adds a new span to the trace that this names, or only links it to that trace.
+    pub fn adopt(&self, span: &Span, only_links: bool) {
+        let propagator = PROPAGATOR.get();
+        match propagator.filter(|_| self.get(TRACE_CONTEXT[0]).is_some()) {
+            Some(propagator) if only_links => propagator.link(span, self),
+            Some(propagator) => propagator.extract(span, self),
+            None => {}
+        }
     }
 
     /// Headers that continue the trace below the current span. Empty without a propagator or a trace.

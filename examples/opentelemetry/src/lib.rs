@@ -1,4 +1,4 @@
-//! Calls between nodes as traces of OpenTelemetry.
+//! Calls, timers, messages and jobs as traces of OpenTelemetry.
 #![allow(
     clippy::disallowed_types,
     reason = "OpenTelemetry reads and writes names in a `HashMap`"
@@ -8,29 +8,41 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use funk::{Metadata, Propagator, Request, Service, ServiceError, ServiceRequest};
+use opentelemetry::Context;
 use opentelemetry::propagation::TextMapPropagator;
-use opentelemetry::trace::TracerProvider;
+use opentelemetry::trace::{TraceContextExt, TracerProvider};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::{Level, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
-/// Sends the spans of this process to `provider`, and joins those of a call into one trace across nodes.
+/// Sends the spans of this process to `provider`, and joins those of a request into one trace across nodes.
 pub fn export_to(provider: &SdkTracerProvider) {
     funk::set_propagator(W3c(TraceContextPropagator::new()));
     let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("funk"));
     let wanted = Targets::new()
         .with_default(Level::INFO)
         .with_target("funk::calls", Level::DEBUG);
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry()
         .with(spans.with_filter(wanted))
+        .with(log.with_filter(LevelFilter::INFO))
         .init();
 }
 
 /// Names traces as the W3C's recommendation does.
 struct W3c(TraceContextPropagator);
+
+impl W3c {
+    fn context_of(&self, metadata: &Metadata) -> Context {
+        let text = |value: &Bytes| String::from_utf8(value.to_vec()).ok();
+        let names = metadata.iter();
+        let names = names.filter_map(|(name, value)| Some((name.to_owned(), text(value)?)));
+        self.0.extract(&names.collect::<HashMap<_, _>>())
+    }
+}
 
 impl Propagator for W3c {
     fn inject(&self, span: &Span) -> Vec<(String, String)> {
@@ -40,12 +52,12 @@ impl Propagator for W3c {
     }
 
     fn extract(&self, span: &Span, metadata: &Metadata) {
-        let text = |value: &Bytes| String::from_utf8(value.to_vec()).ok();
-        let names = metadata.iter();
-        let names = names.filter_map(|(name, value)| Some((name.to_owned(), text(value)?)));
-        let names: HashMap<_, _> = names.collect();
         // Fails if nobody wants this span.
-        let _ = span.set_parent(self.0.extract(&names));
+        let _ = span.set_parent(self.context_of(metadata));
+    }
+
+    fn link(&self, span: &Span, metadata: &Metadata) {
+        span.add_link(self.context_of(metadata).span().span_context().clone());
     }
 }
 

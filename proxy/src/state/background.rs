@@ -7,7 +7,7 @@ use bytes::Bytes;
 use funk::runtime::Environment;
 use funk_http::EXECUTED;
 use funk_http::internal::identity::boxed;
-use funk_state::internal::blob::{Admission, Attempt, Failed, RejectedBy, Unhandled};
+use funk_state::internal::blob::{Admission, Attempt, Failed, RejectedBy, RunningTrace, Unhandled};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -17,8 +17,10 @@ use super::fault::Fault;
 use super::rejections::{is_rejection, notice};
 use super::request::Program;
 use super::session::Phase;
-use super::trace::{self, Trace};
-use super::{ATTEMPT, FAILURE, JOB, JOB_VERSION, PLANNED, REPLAY, RUN, STEPS, TIMER, TRIES};
+use super::trace::add_trace;
+use super::{
+    ATTEMPT, FAILURE, JOB, JOB_VERSION, PLANNED, REPLAY, RUN, STEPS, TIMER, TRACE_LINK, TRIES,
+};
 use crate::headers::CALLER;
 use crate::reserved::HANDLERS;
 use crate::routing::Delivery;
@@ -95,11 +97,11 @@ impl Program {
                 (TIMER, name.as_str()),
                 Bytes::new(),
             ),
-            Work::Message(body, _) => (
+            Work::Message(body, by) => (
                 "--inbox",
                 &self.inbox_path,
                 (CONTENT_TYPE, "application/octet-stream"),
-                body.clone(),
+                by.as_ref().map_or(body.clone(), |by| notice(by, body)),
             ),
             Work::Job(job) => (
                 "--job",
@@ -109,18 +111,6 @@ impl Program {
             ),
         };
         let entity = &admission.entity;
-        let (trace, body) = match &work {
-            Work::Timer(name) => (Trace::load(entity, &trace::timer(name)).await, body),
-            Work::Job(job) => match job.trace() {
-                Some(trace) => (Trace(trace), body),
-                None => (Trace::load(entity, &trace::job(&job.name)).await, body),
-            },
-            Work::Message(_, None) => Trace::unwrap(entity.kind(), body),
-            Work::Message(_, Some(by)) => {
-                let (trace, message) = Trace::unwrap(&by.kind, body);
-                (trace, notice(by, &message))
-            }
-        };
         let path = path
             .as_deref()
             .or(entity.kind().unless_default().map(|_| HANDLERS))
@@ -141,7 +131,12 @@ impl Program {
             .body(boxed(Full::new(body)))
             .map_err(|error| error.to_string())?;
         crate::routing::kinds::add_header(request.headers_mut(), admission.entity.kind());
-        trace.add_to(request.headers_mut());
+        let trace = RunningTrace::current();
+        add_trace(&trace.context, request.headers_mut());
+        if trace.is_old {
+            let headers = request.headers_mut();
+            headers.insert(TRACE_LINK, HeaderValue::from_static("true"));
+        }
         if let Some(attempt) = admission.attempt() {
             request.headers_mut().insert(ATTEMPT, attempt.into());
         }
@@ -258,14 +253,6 @@ impl Program {
             let ended = blob.finish_ended_job(job).await;
             ended.map_err(|error| job.excuse(error).to_string())?;
         }
-        // Unless the handler has set it again.
-        let ended = match &work {
-            Work::Timer(name) if blob.timer(name).is_none() => Some(trace::timer(name)),
-            Work::Job(job) if !blob.has_job(&job.name) => Some(trace::job(&job.name)),
-            _ => None,
-        };
-        let removed = ended.map_or(Ok(()), |row| Trace::default().store(blob, &row));
-        removed.map_err(|error| error.to_string())?;
         let committed = match is_job {
             true => session.succeed_as_job().await,
             false => session.succeed(None).await,

@@ -12,7 +12,8 @@ use funk_http::internal::identity::boxed;
 use funk_http::internal::proxy::{HasKind, error_response};
 use funk_http::{Body, EXECUTED, Shard};
 use funk_state::internal::blob::{
-    self, BlobRef, Calling, Cause, DerivedCall, KindName, Provenance, RunRequest, held_by_caller,
+    self, BlobRef, Calling, Cause, DerivedCall, KindName, Provenance, RunRequest, TraceContext,
+    held_by_caller,
 };
 use funk_state::{Entities, EntityClient, ErrorKind};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -28,7 +29,7 @@ use super::operation::Operation;
 use super::query::Query;
 use super::reply::{Reply, outcome_json};
 use super::request::{Locking, Program};
-use super::trace::Trace;
+use super::trace::{add_trace, trace_of};
 use super::urls::{self, Call};
 use crate::headers::{CAUSE, KIND};
 use crate::reserved::HANDLERS;
@@ -62,7 +63,7 @@ fn identity(headers: &HeaderMap) -> (Option<&HeaderValue>, bool) {
 struct Caller {
     /// The entity that it has locked, with the mark that it waits.
     held: Option<(BlobRef, Calling)>,
-    trace: Trace,
+    trace: TraceContext,
     cause: Option<Arc<Cause>>,
 }
 
@@ -76,7 +77,7 @@ impl Program {
     ) -> Result<Caller, Fault> {
         let mut caller = Caller {
             held: None,
-            trace: Trace::of(headers),
+            trace: TraceContext::default(),
             cause: None,
         };
         if let Some(session) = session {
@@ -90,6 +91,8 @@ impl Program {
                 caller = Caller { held, trace, cause };
             }
         }
+        // The program's own span is a closer parent than that of its request.
+        caller.trace = trace_of(headers).unwrap_or(caller.trace);
         if let Some(name) = headers.get(CAUSE).filter(|_| caller.cause.is_none()) {
             caller.cause = self.route_causes.find(name)?;
         }
@@ -122,7 +125,9 @@ impl Program {
         {
             return Err(held_by_caller().into());
         }
-        invocation.trace = caller.trace.0;
+        if invocation.trace == TraceContext::default() {
+            invocation.trace = caller.trace;
+        }
         let (idempotency_key, derives) = identity(headers);
         let request = RunRequest {
             invocation,
@@ -166,7 +171,7 @@ impl Program {
         kinds::add_header(&mut carried, &kind);
         let caller = self.caller(session, headers, &kind, &key).await?;
         carried.extend(caller.held.as_ref().map(|(entity, _)| (HELD, held(entity))));
-        caller.trace.add_to(&mut carried);
+        add_trace(&caller.trace, &mut carried);
         let cause = caller.cause;
         let body = Bytes::from(body);
         let mut derived = cause

@@ -3,14 +3,13 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use funk_state::internal::blob::Blob;
+use funk_state::internal::blob::{Blob, TraceContext};
 use funk_state::{Entry, Error, Log, Map, Readable};
 use percent_encoding::percent_encode;
 use serde_json::{Value, json};
 
 use super::operation::{Change, Read};
 use super::reply::{Reply, with_body};
-use super::trace::Trace;
 use crate::upstream::own_headers::ESCAPED;
 
 pub(super) fn map(name: &str) -> Map<Bytes> {
@@ -67,7 +66,11 @@ pub(super) fn entry(entry: &Entry<Bytes>) -> Value {
     )
 }
 
-pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<Reply, Error> {
+pub(super) fn change(
+    blob: &mut Blob,
+    change: Change,
+    trace: &TraceContext,
+) -> Result<Reply, Error> {
     let mut reply = Reply::Done;
     match change {
         Change::Row(name, item, Some(value)) => map(&name).put(blob, item, &value),
@@ -84,9 +87,17 @@ pub(super) fn change(blob: &mut Blob, change: Change, trace: &Trace) -> Result<R
             message,
             delay,
             notifies,
-        } => blob.send(&kind, &key, trace.wrap(&kind, message), delay, notifies),
+            trace: own,
+        } => blob.send(
+            &kind,
+            &key,
+            message,
+            delay,
+            notifies,
+            own.as_deref().unwrap_or(trace),
+        ),
         Change::Expiry(at) => blob.set_expiry(at),
-        Change::Job(..) => unreachable!("it needs reads, so `steps::change_job` applies it"),
+        Change::Job(..) => unreachable!("it needs reads, so the session applies it"),
     }
     blob.check().map(|()| reply)
 }

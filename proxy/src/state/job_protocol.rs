@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use funk_state::internal::blob::{
     Awaited, ChildCall, IfUnread, Invocation, Plan, Signal, Source, StoredError, checked_limit,
 };
 use funk_state::limits::MAX_FAILURE_BYTES;
 use funk_state::{Limit, LimitNumbers, Rate, Retry, RetryPolicy};
+use percent_encoding::percent_decode_str;
 
 use super::fault::Fault;
 use super::operation::{JobOrder, Operation, Step};
@@ -96,13 +96,20 @@ pub(super) fn step(
         ("POST", ["steps", step]) => {
             let reports_errors = query.parse("errors")? == Some(true);
             let has_tries = query.parse("tries")? == Some(true);
-            let child = match query.raw("run") {
-                None if body.is_empty() => None,
-                None => return Err(Fault::invalid(STEP_USAGE)),
-                Some(_) if !(reports_errors && has_tries) => {
-                    return Err(Fault::invalid("`run` needs `errors=true&tries=true`"));
+            let child = match (query.raw("run"), query.raw("watch")) {
+                (None, None) if body.is_empty() => None,
+                (Some(_), _) | (_, Some(_)) if !(reports_errors && has_tries) => {
+                    return Err(Fault::invalid(
+                        "`run` and `watch` need `errors=true&tries=true`",
+                    ));
                 }
-                Some(function) => Some(Box::new(child(function, &mut query, body)?)),
+                (Some(function), None) => Some(Box::new(child(function, &mut query, body)?)),
+                (None, Some(job)) if body.is_empty() => {
+                    let (kind, key) = (query.kind()?, query.key()?.into());
+                    let job = name(&percent_decode_str(job).decode_utf8_lossy())?;
+                    Some(Box::new(ChildCall::watching(kind.as_str(), key, &job)))
+                }
+                _ => return Err(Fault::invalid(STEP_USAGE)),
             };
             Step::Begin {
                 name: name(step)?,
@@ -284,7 +291,7 @@ pub(super) fn invocation(
         function: name(function)?,
         argument: body.into(),
         policy: retry_policy(query)?,
-        trace: Bytes::new(),
+        trace: query.trace().map(|own| *own).unwrap_or_default(),
     })
 }
 
@@ -294,5 +301,6 @@ fn child(function: &str, query: &mut Query<'_>, body: Vec<u8>) -> Result<ChildCa
         invocation: invocation(function, query, body)?,
         timeout: query.raw("timeout").map(seconds).transpose()?,
         is_detached: query.parse("detach")? == Some(true),
+        only_watches: false,
     })
 }

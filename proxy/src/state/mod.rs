@@ -117,6 +117,10 @@ const JOB: HeaderName = HeaderName::from_static("funk-job");
 const FAILURE: HeaderName = HeaderName::from_static("funk-failure");
 /// Request header: the job is a run, and the body is its argument.
 const RUN: HeaderName = HeaderName::from_static("funk-run");
+/// Request header: the work is to begin a new trace, with a link to the one that `traceparent` names.
+const TRACE_LINK: HeaderName = HeaderName::from_static("funk-trace-link");
+/// Request header: what spans are to show in place of a key that may be secret.
+const KEY_HASH: HeaderName = HeaderName::from_static("funk-key-hash");
 /// Request header: the key's value, on routes with `state=inline` or `state=pipelined`.
 const VALUE: HeaderName = HeaderName::from_static("funk-value");
 /// On the state URL: where a reader is in a log, and which entity it stays with.

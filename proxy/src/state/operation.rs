@@ -4,10 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_state::internal::blob::{Awaited, JobChange, KindName, Plan, Signal, StoredError};
+use funk_state::internal::blob::{
+    Awaited, JobChange, KindName, Plan, Signal, StoredError, TraceContext,
+};
 use funk_state::{Items, Limit, Repeat};
 
 use super::fault::Fault;
+
+/// The trace context that the program has given to an operation. Without one, the work gets that of the request.
+pub(super) type OwnTrace = Option<Box<TraceContext>>;
 
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
@@ -21,7 +26,7 @@ pub(super) enum Operation {
     Read(Read),
     /// Without the lock. `None` reads the value.
     Snapshot(Option<Read>),
-    SetTimer(String, Duration),
+    SetTimer(String, Duration, OwnTrace),
     RepeatTimer(String, Repeat),
     CancelTimer(String),
     Change(Change),
@@ -162,9 +167,10 @@ pub(super) enum Change {
         delay: Duration,
         /// Whether the sender is told of a rejection.
         notifies: bool,
+        trace: OwnTrace,
     },
     Expiry(Option<Duration>),
-    Job(String, JobChange),
+    Job(String, JobChange, OwnTrace),
 }
 
 #[derive(Clone, Debug)]

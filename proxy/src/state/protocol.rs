@@ -13,7 +13,7 @@ use percent_encoding::{percent_decode, percent_decode_str};
 use super::fault::Fault;
 use super::job_protocol::{order, retry_policy, step};
 use super::operation::{Change, Operation, Read, TermChange};
-use super::query::{Query, TIME_USAGE, due_time, duration, name};
+use super::query::{Query, TIME_USAGE, duration, name};
 
 /// The largest transaction fits, in Base64.
 pub(super) const MAX_BATCH_BYTES: usize = 2 << 20;
@@ -32,6 +32,19 @@ pub(super) struct Handlers {
     /// Whether the entity itself can get messages.
     pub(super) notices: bool,
     pub(super) jobs: bool,
+}
+
+fn set_timer(
+    name: String,
+    mut query: Query<'_>,
+    body: &[u8],
+    now: Duration,
+) -> Result<Operation, Fault> {
+    let trace = query.trace();
+    Ok(match query.due_time(now).filter(|_| body.is_empty()) {
+        Some(due) => Operation::SetTimer(name, due, trace),
+        None => Operation::RepeatTimer(name, repeat(query, body)?),
+    })
 }
 
 /// How the query of a timer says that it repeats.
@@ -112,9 +125,6 @@ impl Handlers {
         let (resource, rest) = path
             .split_once('/')
             .map_or((path, None), |(first, rest)| (first, Some(rest)));
-        let due = due_time(query, now)
-            .filter(|_| body.is_empty())
-            .ok_or(TIME_USAGE);
         let method = if method == "HEAD" { "GET" } else { method };
         Ok(match (method, resource, rest) {
             ("GET", "", None) => Operation::Get,
@@ -132,12 +142,7 @@ impl Handlers {
             }
             ("PUT", "timers", Some(timer)) => {
                 require(self.timers, "timers need `funk proxy --timer PATH`")?;
-                match due {
-                    Ok(due) => Operation::SetTimer(name(timer)?, due),
-                    Err(_) => {
-                        Operation::RepeatTimer(name(timer)?, repeat(Query::new(query)?, &body)?)
-                    }
-                }
+                set_timer(name(timer)?, Query::new(query)?, &body, now)?
             }
             (
                 _,
@@ -146,7 +151,9 @@ impl Handlers {
                 _,
             ) => Operation::Step(step(method, path, query, body, now)?),
             ("PUT", "expiry", None) => {
-                Operation::Change(Change::Expiry(Some(due.map_err(Fault::invalid)?)))
+                let due = Query::new(query)?.due_time(now).filter(|_| body.is_empty());
+                let due = due.ok_or_else(|| Fault::invalid(TIME_USAGE))?;
+                Operation::Change(Change::Expiry(Some(due)))
             }
             _ => {
                 let mut query = Query::new(query)?;
@@ -216,6 +223,7 @@ impl Handlers {
                     message: body,
                     delay,
                     notifies,
+                    trace: query.trace(),
                 }
             }
             ("DELETE", ["expiry"]) => Change::Expiry(None),
@@ -230,9 +238,9 @@ impl Handlers {
                     (_, Some(true)) => JobChange::Supersede(retry_policy(query)?),
                     _ => JobChange::Start(retry_policy(query)?),
                 };
-                Change::Job(name(job)?, change)
+                Change::Job(name(job)?, change, query.trace())
             }
-            ("DELETE", ["jobs", job]) => Change::Job(name(job)?, JobChange::Cancel),
+            ("DELETE", ["jobs", job]) => Change::Job(name(job)?, JobChange::Cancel, None),
             _ => return Err(Fault::invalid(USAGE)),
         })
     }
@@ -347,7 +355,10 @@ mod tests {
 
     #[test]
     fn a_timer_is_due_after_a_delay_or_at_a_time() {
-        let due = |query| due_time(query, Duration::from_secs(100)).map(|due| due.as_millis());
+        let due = |query| {
+            let due = Query::new(query).ok()?.due_time(Duration::from_secs(100));
+            due.map(|due| due.as_millis())
+        };
         assert_eq!(
             ["after=1.5", "after=-3", "at=7"].map(due),
             [101_500, 100_000, 7_000].map(Some)

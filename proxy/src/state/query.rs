@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use funk_state::internal::blob::KindName;
+use funk_state::internal::blob::{KindName, TraceContext};
 use percent_encoding::percent_decode_str;
 
 use super::fault::Fault;
@@ -48,6 +48,10 @@ impl<'a> Query<'a> {
             .ok_or_else(|| Fault::invalid("it needs ?key=KEY"))
     }
 
+    pub(super) fn trace(&mut self) -> Option<Box<TraceContext>> {
+        Some(Box::new(TraceContext::parse(&self.bytes("trace")?)))
+    }
+
     /// `proxy` by default.
     pub(super) fn kind(&mut self) -> Result<KindName, Fault> {
         let kind = self.0.remove("kind").map(str::parse).transpose();
@@ -68,6 +72,15 @@ impl<'a> Query<'a> {
         })
     }
 
+    /// The time since 1970 that its only parameter names.
+    pub(super) fn due_time(&self, now: Duration) -> Option<Duration> {
+        match self.0.first_key_value().filter(|_| self.0.len() == 1)? {
+            (&"after", seconds) => now.checked_add(duration(seconds)?),
+            (&"at", seconds) => duration(seconds),
+            _ => None,
+        }
+    }
+
     /// A misspelt parameter must not turn a trim into a deletion.
     pub(super) fn end(self) -> Result<(), Fault> {
         self.0.keys().next().map_or(Ok(()), |name| {
@@ -85,15 +98,6 @@ pub(super) fn duration(seconds: &str) -> Option<Duration> {
         .ok()
         .filter(|seconds: &f64| seconds.is_finite())?;
     Duration::try_from_secs_f64(seconds.max(0.0)).ok()
-}
-
-/// The time since 1970 that a query names.
-pub(super) fn due_time(query: &str, now: Duration) -> Option<Duration> {
-    match query.split_once('=')? {
-        ("after", seconds) => now.checked_add(duration(seconds)?),
-        ("at", seconds) => duration(seconds),
-        _ => None,
-    }
 }
 
 /// Names are used as they are written, here and in headers.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use funk_state::internal::blob::TraceContext;
 use funk_state::internal::blob::{Attempt, Begun, BlobRef, Calling, Cause};
 use funk_state::{JobOutcome, Position};
 use http::StatusCode;
@@ -12,7 +13,6 @@ use http::header::CONTENT_TYPE;
 use percent_encoding::percent_encode;
 use serde_json::{Value, json};
 
-use super::trace::Trace;
 use crate::upstream::own_headers::ESCAPED;
 
 pub(super) enum Reply {
@@ -26,7 +26,7 @@ pub(super) enum Reply {
     /// The outcome of a step or a wait, with its turn (rule W30).
     InTurn(Box<Reply>, u32),
     /// The caller, its mark as waiting if it holds the lock, and why it runs. The program sees neither this nor the following.
-    Calling(BlobRef, Trace, Option<Calling>, Option<Arc<Cause>>),
+    Calling(BlobRef, TraceContext, Option<Calling>, Option<Arc<Cause>>),
     /// When the program has last seen the entity whose log it follows.
     Seen(Begun),
     /// The attempt of the session's job, if it has one.

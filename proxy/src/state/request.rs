@@ -29,13 +29,13 @@ use super::fault::Fault;
 use super::operation::Operation;
 use super::session::{Phase, Session};
 use super::slots::{Slot, Slots, slot_key};
-use super::trace::Trace;
+use super::trace::trace_of;
 use super::urls::{self, Call, PROXY_TOKEN, Urls};
 use super::{CHANGES, STATE, VALUE};
 use crate::headers::{CALLER, CAUSE};
 use crate::reserved::HANDLERS;
 use crate::routing::{Delivery, Routed, Routes, kinds};
-use crate::upstream::extensions::{Begun, StateLifetime};
+use crate::upstream::extensions::{Begun, FromProxy, StateLifetime};
 use crate::upstream::{Guard, Upstream};
 
 /// How long a response of unknown length may take to end before it counts as a stream.
@@ -263,8 +263,14 @@ impl Program {
         let token = self.urls.proxy_token.clone();
         request.headers_mut().insert(PROXY_TOKEN, token);
         request.extensions_mut().insert(lifetime.clone());
-        session.trace = Trace::of(request.headers());
+        session.trace = trace_of(request.headers()).unwrap_or_default();
         let is_for_sdk = request.uri().path() == HANDLERS;
+        if request.extensions().get::<FromProxy>().is_some()
+            && let Some(hash) = session.key_hash()
+        {
+            let hash = hash.try_into().expect("it is visible ASCII");
+            request.headers_mut().insert(super::KEY_HASH, hash);
+        }
         let is_grpc = is_grpc(request.headers());
         let begun = session.seen;
         let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();

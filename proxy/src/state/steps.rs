@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use funk_state::internal::blob::{
-    self, Attempt, Awaited, Blob, Caller, InTurn, JobChange, Origin, Outcomes, Waited,
+    self, Attempt, Awaited, Blob, Caller, InTurn, Origin, Outcomes, Waited,
 };
 use funk_state::{Error, JobOutcome};
 use http::StatusCode;
@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 
 use super::operation::{JobOrder, Step};
 use super::reply::{Reply, outcome_json, with_body};
-use super::trace::{self, Trace};
 
 /// The step or the wait has no outcome yet: the program asks again, or suspends the attempt.
 const PENDING: Reply = Reply::Status(StatusCode::RESET_CONTENT, String::new());
@@ -41,23 +40,6 @@ fn page(outcomes: &Outcomes<Bytes>, job: &Attempt) -> Reply {
         json!(others),
         outcomes.has_more
     ))
-}
-
-/// Starts, ensures or cancels a job. A job that is started gets the trace of the request.
-pub(super) async fn change_job(
-    blob: &mut Blob,
-    job: &str,
-    change: JobChange,
-    trace: &Trace,
-) -> Result<Reply, Error> {
-    let was_running = blob.has_job(job);
-    blob.change_job(job, change).await?;
-    match change {
-        JobChange::Ensure(_) if was_running || !blob.has_job(job) => {}
-        JobChange::Cancel => Trace::default().store(blob, &trace::job(job))?,
-        _ => trace.store(blob, &trace::job(job))?,
-    }
-    blob.check().map(|()| Reply::Done)
 }
 
 impl JobOrder {

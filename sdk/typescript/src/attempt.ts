@@ -2,7 +2,7 @@
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import type { Codec } from './codecs.js';
 import { Due, WAIT } from './due.js';
-import { FunkError, isStopped } from './error.js';
+import { FunkError, isInterrupted, isStopped } from './error.js';
 import { causes, excuse, isExcused, reading, reasonToGiveUp, StepConflict, Unstorable } from './failures.js';
 import { catchRejectionsOfJobs, Rejections, reportIfIgnored } from './ignored.js';
 import { Permits } from './permits.js';
@@ -10,6 +10,7 @@ import { bodyOf, checkName, escape, isValidName, never, operation, request, run,
 import { Replay } from './replay.js';
 import { decodeResult, encodeResult, type Reading } from './results.js';
 import { CONFLICT, LOST, type Session } from './session.js';
+import { inSpanOfTry, type Attributes } from './spans.js';
 import { loadError, storeError } from './stored-errors.js';
 import type { Transaction } from './transaction.js';
 import { enclosingTry, raceIsOver, retryParameters, Try, tryHasEnded, whenAborted, type StepPlan } from './tries.js';
@@ -47,6 +48,8 @@ export interface Setup {
   marksSteps: boolean;
   /** Whether the job is a run, and so has an argument. */
   isRun: boolean;
+  /** Those of its span. Its tries have them too. */
+  attributes: Attributes;
 }
 
 /** Where a step is called. */
@@ -454,7 +457,7 @@ export class Attempt {
     if (begun.status === FAILED) return { error: await this.decode(bodyOf(begun), { decode: loadError }) };
     const current = new Try(session, String(bodyOf(begun)), caller, update);
     try {
-      const result = await this.#act(current, plan, cancel);
+      const result = await this.#actInSpan(current, plan, cancel);
       cancel?.throwIfAborted();
       const stored = this.encode(name, result, plan.codec, setup.version);
       current.hasResult = true;
@@ -483,9 +486,23 @@ export class Attempt {
     return isValidName(name) ? { status: BEGUN, text: `${id} 1` } : undefined;
   }
 
+  #actInSpan<R>(current: Try, plan: StepPlan<R>, cancel: AbortSignal | undefined): Promise<R> {
+    cancel?.throwIfAborted();
+    return inSpanOfTry(plan.name, current.number, this.setup.attributes, async (end) => {
+      try {
+        const result = await this.#act(current, plan, cancel);
+        end(cancel?.aborted ? 'stopped' : 'succeeded');
+        return result;
+      } catch (error) {
+        const isCutOff = cancel?.aborted || this.session.controller.isAborted || causes(error).has(ENDED) || isInterrupted(error);
+        end(error === NOT_YET ? 'waiting' : isCutOff ? 'stopped' : 'failed', error);
+        throw error;
+      }
+    });
+  }
+
   async #act<R>(current: Try, plan: StepPlan<R>, cancel: AbortSignal | undefined): Promise<R> {
     const { session } = this;
-    cancel?.throwIfAborted();
     this.#actions++;
     const [turn, hadChanges] = [this.#turns.next, session.own.hasChanges];
     const action: StepPlan<R>['action'] = async (...parameters) => {

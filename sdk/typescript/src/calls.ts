@@ -9,6 +9,7 @@ import { JobFailed } from './failures.js';
 import { decodeReply, encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, never, query, request, secretUrl, type Body, type Stored } from './protocol.js';
 import type { Session } from './session.js';
+import { presentHeaders } from './spans.js';
 import { enclosingTry, tryHasEnded } from './tries.js';
 
 const RETRY_TIMEOUT_MS = 20_000;
@@ -26,7 +27,7 @@ export const running = new AsyncLocalStorage<Session | undefined>();
 export interface CallOptions {
   /** Calls of one entity with the same key take effect once. By default it is derived from the request, message, timer, job or step that makes the call. */
   idempotencyKey?: string | undefined;
-  /** The trace context, for a call from a route without a key. Any other call has that of its entity. */
+  /** The trace context. By default it is that of the present OpenTelemetry span, or else that of the caller's entity. */
   traceparent?: string | undefined;
 }
 
@@ -71,7 +72,7 @@ export function call<Reply>(session: Session | undefined, kind: string, key: str
 
 /** Posts a call or a run with the idempotency key that makes it take effect once. Returns the body of the response. */
 export async function postOnce(session: Session | undefined, target: string, body: string, { idempotencyKey, traceparent }: CallOptions = {}): Promise<string> {
-  const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent && { traceparent }) };
+  const headers = { 'idempotency-key': idempotencyKey || randomUUID(), ...(traceparent ? { traceparent } : presentHeaders()) };
   const post = (url: string, added?: Record<string, string>) => request('POST', url + target, { body, headers: { ...headers, ...added } });
   const cause = idempotencyKey || session?.kind === 'request' ? undefined : currentCause();
   const derived = !idempotencyKey && session?.kind === 'request' ? await callWithDerivedKey(session, post) : undefined;

@@ -11,6 +11,7 @@ import { encodeMessage, type Message } from './messages.js';
 import { address, bodyOf, checkName, checkNewName, query, type Body, type Stored } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
+import { withTrace } from './spans.js';
 import { escapeTerm, unescapeBytes, type Term } from './terms.js';
 import type { ValueCodec } from './versions.js';
 
@@ -232,7 +233,7 @@ export class Entity<T = unknown> {
     const receiver = hasKind ? address(first.name, first.definition.checkKey(key)) : address(options.kind ?? DEFAULT_KIND, keyText(key));
     const notify = hasKind && this.#definition?.findHandler('rejection', message.type) ? '&notify=true' : '';
     if (notify) this.#requireAttached(this.#definition);
-    this.#session.write('POST', `/send?${receiver}&${time({ after: options.after ?? 0 })}${notify}`, hasKind ? encodeMessage(message) : json.encode(message));
+    this.#session.write('POST', withTrace(`/send?${receiver}&${time({ after: options.after ?? 0 })}${notify}`), hasKind ? encodeMessage(message) : json.encode(message));
   }
 
   /** Calls another entity: see {@link Kind.call}. Its changes commit by themselves, whatever becomes of this transaction. */
@@ -247,7 +248,7 @@ export class Entity<T = unknown> {
   /** Sets or moves a timer. */
   setTimer(name: string, when: When): void {
     this.#requireHandler(this.#definition, 'timer', checkNewName(name));
-    this.#session.write('PUT', `/timers/${checkName(name)}?${time(when)}`);
+    this.#session.write('PUT', withTrace(`/timers/${checkName(name)}?${time(when)}`));
   }
 
   /** Sets a timer that fires until it is cancelled or replaced, and only once after downtime. Setting it again in the same way changes nothing. */
@@ -299,7 +300,7 @@ export class Entity<T = unknown> {
   #startJob(name: string, ifRunning: string | undefined, policy: RetryPolicy | undefined): void {
     const parameters = [ifRunning, retries(policy)].filter(Boolean).join('&');
     this.#requireHandler(this.#definition, 'job', checkNewName(name));
-    this.#session.write('PUT', `/jobs/${name}${parameters && `?${parameters}`}`);
+    this.#session.write('PUT', withTrace(`/jobs/${name}${parameters && `?${parameters}`}`));
   }
 
   /**

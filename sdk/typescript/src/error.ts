@@ -28,6 +28,9 @@ export class PlatformError extends FunkError {}
 /** Whether the proxy has responded to a job that its attempt cannot continue. The proxy logs the reason if it is a failure. */
 export const isStopped = (error: unknown): boolean => error instanceof PlatformError && error.status === 409;
 
+/** Whether the work was cancelled, or has moved. That is no failure of its span. */
+export const isInterrupted = (error: unknown): boolean => error instanceof PlatformError && [409, 410].includes(error.status);
+
 /** The error of a call's handler, as its caller gets it. It is never retried. */
 export class CalleeError extends FunkError {
   override readonly isHandled = true;

@@ -9,13 +9,13 @@ import { keyText, type Key } from './keys.js';
 import type { Kind } from './kind.js';
 import type { Limit } from './limits.js';
 import type { AnyKind } from './posted.js';
-import { bodyOf, plainName, type Body, type Stored } from './protocol.js';
+import { address, bodyOf, checkName, plainName, query, type Body, type Stored } from './protocol.js';
 import { resultJson, type Reading } from './results.js';
 import { childOf, resultOfChild, type ChildOptions } from './runs.js';
 import type { Session } from './session.js';
 import { enclosingTry, raceIsOver, whenAborted, type StepPlan } from './tries.js';
 
-/** How a job asks for the end of another: for a second each time, at growing intervals. */
+/** How a job asks for the outcome of another that it finds running: for a second each time, at growing intervals (rule W36). */
 const POLL_SECONDS = 1;
 const POLL_POLICY = { maxBackoff: 30 };
 
@@ -286,14 +286,20 @@ export class Job<T = unknown> extends Entity<T> {
    * Returns the result of that job, or rejects with `JobFailed`.
    */
   async waitForJob<R>(name: string, kind: Pick<Kind, 'name'>, key: Key, job: string, codec: Codec<R> = json): Promise<R | undefined> {
+    const { definition } = kind as Partial<Kind>;
+    const text = definition?.checkKey(key) ?? keyText(key);
+    // A mistyped name would be awaited for ever. A kind without handlers may be another program's.
+    if (definition?.jobs.size) definition.handler('job', job);
+    // A step inside another cannot be woken.
+    const child = this.#attempt.caller ? undefined : { parameters: `${address(kind.name, text)}&${query({ watch: checkName(job) })}`, argument: '' };
     const ask = async (): Promise<Outcome> => {
-      const outcome = await askOutcome(this.#session, kind.name, (kind as Partial<Kind>).definition?.checkKey(key) ?? keyText(key), job, POLL_SECONDS);
+      const outcome = await askOutcome(this.#session, kind.name, text, job, POLL_SECONDS);
       if (outcome.state === 'running') throw NOT_YET;
       // As the step's error, a failure is stored only if the job handles it. Otherwise the next attempt asks again, and finds a resumed job.
       if (outcome.state === 'failed') throw new JobFailed(outcome.reason);
       return outcome;
     };
-    const plan = { ...planOf(name, ask, POLL_POLICY), isFinal: (error: unknown) => error instanceof JobFailed };
+    const plan = { ...planOf(name, ask, POLL_POLICY), child, isFinal: (error: unknown) => error instanceof JobFailed };
     const stored = resultOf(await this.#step(plan));
     return stored === undefined ? undefined : this.#attempt.track(() => this.#attempt.decode(stored, codec));
   }

@@ -7,7 +7,7 @@ import { handlePage, readersOf } from './changes.js';
 import { json } from './codecs.js';
 import type { Definition } from './definition.js';
 import type { Entity } from './entity.js';
-import { isStopped } from './error.js';
+import { isInterrupted, isStopped } from './error.js';
 import { describe, isExcused } from './failures.js';
 import { header, identityOf, kindOf, open, peerOf, runHandler, type AnyHeaders } from './handlers.js';
 import { Job } from './job.js';
@@ -18,6 +18,7 @@ import { bodyOf, checkName, plainName } from './protocol.js';
 import { encodeResult } from './results.js';
 import { declareRoutes, type Endpoint } from './routes.js';
 import type { Session } from './session.js';
+import { inSpanOfWork, loadingApi, type Attributes, type End } from './spans.js';
 import { contentForCaller, contentOf, isRejection, reasonOf, statusOf } from './statuses.js';
 
 /** A kind with any type of value. */
@@ -36,11 +37,13 @@ interface Exchange {
 
 /** What follows the colon in the name of a timer or job. */
 const suffix = (name: string) => name.replace(/^[^:]*:?/, '');
+/** What precedes it. */
+const prefix = (name: string) => name.replace(/:.*/, '');
 
 /** This status uses up no attempt, because another version of the program may be able to run the job. */
 const EXCUSED = 501;
 
-function openAttempt(definition: Definition<unknown>, session: Session, headers: AnyHeaders, job: string): Attempt {
+function openAttempt(definition: Definition<unknown>, session: Session, headers: AnyHeaders, job: string, attributes: Attributes): Attempt {
   const has = (name: string) => header(headers, name) !== undefined;
   const { version, markSteps } = definition.jobSettings(job);
   return new Attempt(session, {
@@ -50,6 +53,7 @@ function openAttempt(definition: Definition<unknown>, session: Session, headers:
     // Only the handler of a failure needs marks (rule W18).
     marksSteps: has('funk-failure') || (markSteps && definition.onJobFailed !== undefined),
     isRun: has('funk-run'),
+    attributes: { ...attributes, 'funk.job': plainName(job), 'funk.run': has('funk-run') ? job : undefined },
   });
 }
 
@@ -77,17 +81,33 @@ async function handleUnread({ name, onUnread }: Definition<unknown>, session: Se
 }
 
 /** Returns the encoded reply of a call, if it has one. */
-async function handleMessage(definition: Definition<unknown>, session: Session, entity: Entity, body: Uint8Array, isCall: boolean): Promise<string | undefined> {
-  const message = decodeMessage(body);
+async function handleMessage(definition: Definition<unknown>, session: Session, entity: Entity, message: ReturnType<typeof decodeMessage>, isCall: boolean): Promise<string | undefined> {
   if (message.type === UNREAD) return void (await handleUnread(definition, session, entity, message.data as { job: string }));
   if (message.type !== REJECTED) return definition.handler('message', message.type)(entity as never, { message, isCall } as never) as Promise<string | undefined>;
   const notice = decodeRejection(message);
   return void (await definition.handler('rejection', notice.message.type)(entity as never, notice as never));
 }
 
+/** Runs a handler in its span. */
+function traced<R>({ session, headers }: { session: Session; headers: AnyHeaders }, name: string, attributes: Attributes, handler: () => R | Promise<R>): Promise<R> {
+  const stored = { traceparent: header(headers, 'traceparent'), tracestate: header(headers, 'tracestate'), isLink: header(headers, 'funk-trace-link') !== undefined };
+  return inSpanOfWork(name, attributes, stored, async (end: End) => {
+    try {
+      const result = await handler();
+      end(session.isSuspended ? 'waiting' : session.controller.isAborted ? 'stopped' : 'succeeded');
+      return result;
+    } catch (error) {
+      end(error === session.controller.signal.reason || isInterrupted(error) ? 'stopped' : 'failed', error);
+      throw error;
+    }
+  });
+}
+
 async function run(definition: Definition<unknown>, caller: string, { request, response, read, respond }: Exchange): Promise<void> {
   const { session, origin, entity } = open(request, response, { definition, key: identityOf(request.headers).key, isPosted: true });
-  const attempt = caller === 'job' ? openAttempt(definition, session, request.headers, entity.jobName ?? '') : undefined;
+  const work = { session, headers: request.headers };
+  const attributes = { 'funk.kind': entity.kind, 'funk.key': header(request.headers, 'funk-key-hash') ?? entity.key, 'funk.attempt': entity.attempt };
+  const attempt = caller === 'job' ? openAttempt(definition, session, request.headers, entity.jobName ?? '', attributes) : undefined;
   const job = attempt && new Job(session, origin, definition, attempt);
   // A shutdown must not count as a crash of the job.
   const stop = () => respond(EXCUSED, 'the work was stopped', { connection: 'close' });
@@ -97,13 +117,20 @@ async function run(definition: Definition<unknown>, caller: string, { request, r
   try {
     const reply = await runHandler(session, async () => {
       if (attempt?.setup.isRun) attempt.argument = await read();
-      if (attempt && job) return void (await attempt.run(`${job.kind}/${job.runId ?? job.jobName}/${job.key}`, () => handleJob(definition, job, attempt), job.jobFailure === undefined));
+      if (loadingApi) await loadingApi;
+      if (attempt && job) {
+        const runAttempt = () => attempt.run(`${job.kind}/${job.runId ?? job.jobName}/${job.key}`, () => handleJob(definition, job, attempt), job.jobFailure === undefined);
+        return void (await traced(work, `${job.jobFailure === undefined ? 'job' : 'compensation'} ${prefix(job.jobName)}`, attempt.setup.attributes, runAttempt));
+      }
       if (caller === 'index') return void (await session.reindex());
       if (caller === 'timer') {
         const name = entity.timerName ?? '';
-        return void (await definition.handler(caller, name)(entity as never, suffix(name) as never));
+        const fire = () => definition.handler(caller, name)(entity as never, suffix(name) as never);
+        return void (await traced(work, `timer ${prefix(name)}`, { ...attributes, 'funk.timer': name }, fire));
       }
-      return handleMessage(definition, session, entity, await read(), caller === 'call');
+      const message = decodeMessage(await read());
+      const handle = () => handleMessage(definition, session, entity, message, caller === 'call');
+      return traced(work, `${caller} ${message.type}`, { ...attributes, 'funk.message': message.type }, handle);
     });
     // A job that returns because of its signal has not ended.
     if (entity.signal.aborted) return;

@@ -8,6 +8,7 @@ import type { Key } from './keys.js';
 import { address, checkName, query } from './protocol.js';
 import { checked } from './readback.js';
 import type { Session } from './session.js';
+import { traceParameter } from './spans.js';
 
 /** How a run is named and retried. */
 export interface StartOptions extends CallOptions, RetryPolicy {}
@@ -43,7 +44,8 @@ export function invocation(definition: Definition<unknown>, key: Key, job: strin
 export function childOf(definition: Definition<unknown>, key: Key, job: string, argument: unknown, { timeout, detach, ...policy }: ChildOptions): Invocation {
   if (timeout !== undefined && !(typeof timeout === 'number' && timeout > 0)) throw new TypeError(`the timeout of the child "${job}" must be a number of seconds above 0`);
   const own = invocation(definition, key, job, argument, policy);
-  return { ...own, parameters: joined(own.parameters, `run=${job}`, query({ timeout: timeout === Infinity ? undefined : timeout?.toFixed(3), detach })) };
+  const options = query({ timeout: timeout === Infinity ? undefined : timeout?.toFixed(3), detach });
+  return { ...own, parameters: joined(own.parameters, `run=${job}`, options, traceParameter()) };
 }
 
 /** A child does not run again, so its parent fails for good unless it catches the error. */

@@ -24,6 +24,7 @@ use crate::format::json;
 use crate::format::record::State;
 use crate::format::steps::Source;
 use crate::shell::execution::{Encode, Execution};
+use crate::shell::spans::current_trace;
 use crate::shell::transaction::access::{Read, Reader, Write, Writer};
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::changes::JobChange;
@@ -166,7 +167,7 @@ impl<T: EntityState> Entity<T> {
     }
 
     fn insert_timer(&mut self, name: &str, due_ms: u64) {
-        self.writer().set_timer(name, due_ms);
+        self.writer().set_timer(name, due_ms, &current_trace());
     }
 
     /// Sets a timer that fires until it is cancelled or replaced. After downtime it fires once, however many times it has missed.
@@ -180,8 +181,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Cancels a timer. Returns whether it was set.
     pub fn cancel_timer(&mut self, name: &str) -> bool {
-        self.is_changed = true;
-        let was_set = self.draft.content.cancel_timer(name);
+        let was_set = self.writer().cancel_timer(name);
         self.observed(("cancel", name), was_set)
     }
 
@@ -215,8 +215,7 @@ impl<T: EntityState> Entity<T> {
 
     /// Removes the timer that is firing, or sets it for its next time. Returns whether it was still set.
     pub(crate) fn take_timer(&mut self, due: &Due) -> Result<bool, Error> {
-        self.is_changed = true;
-        due.take_from(&mut self.draft.content, self.execution.shell.node.now_ms())
+        self.writer().take_timer(due)
     }
 
     /// Commits the handler's changes, earlier and later ones, even if it then reports a failure. A panic or a cancellation still
@@ -303,6 +302,7 @@ impl<T: EntityState> Entity<T> {
             shell.kinds.address(None, M::name(), notifies),
             key.as_ref(),
             delay,
+            &current_trace(),
             || {
                 to_row(
                     shell.kinds.handler(M::name())?.schema.versions(),
@@ -336,18 +336,19 @@ impl<T: EntityState> Entity<T> {
             true => JobChange::Supersede(policy),
             false => JobChange::Start(policy),
         };
-        self.writer().change_job(job, change);
+        self.writer().change_job(job, change, current_trace());
     }
 
     /// Starts a job unless it is running or [kept](Self::resume_job). If the handler of its failure is running, the job starts when that has ended.
     pub fn ensure_job(&mut self, name: &str) {
-        self.writer().change_job(name, JobChange::Ensure(None));
+        self.writer()
+            .change_job(name, JobChange::Ensure(None), current_trace());
     }
 
     /// Starts a job with a policy for its retries, unless it is running or kept.
     pub fn ensure_job_with(&mut self, name: &str, policy: RetryPolicy) {
         self.writer()
-            .change_job(name, JobChange::Ensure(Some(policy)));
+            .change_job(name, JobChange::Ensure(Some(policy)), current_trace());
     }
 
     /// Cancels a job, which can then commit nothing more, and deletes its steps. Returns whether there was one.
@@ -355,7 +356,7 @@ impl<T: EntityState> Entity<T> {
     /// It also discards the steps of a job that is [kept](Self::resume_job), which does not count as one.
     pub fn cancel_job(&mut self, name: &str) -> bool {
         let had_job = self.has_job(name);
-        self.writer().change_job(name, JobChange::Cancel);
+        self.writer().cancel_job(name);
         had_job
     }
 

@@ -7,8 +7,6 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use funk::internal::decode_checked;
-use funk::transport::BoxFuture;
 use funk::typed::Message;
 use funk_history::trace::{self, Source};
 use serde::Serialize;
@@ -24,18 +22,17 @@ use crate::api::job::unread::{self, UnreadSignal};
 use crate::api::repeat::Repeat;
 use crate::api::runs::JobFunction;
 use crate::api::snapshot::Snapshot;
-use crate::format::json::{self, Decode, Problem, Versions};
+use crate::api::typed::{Argument, Typed};
+use crate::format::json;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
 use crate::format::steps::IfUnread;
 use crate::shell::execution::Returned;
 use crate::shell::registry::{
-    Asked, Fire, Handle, Handled, Handler, OnRejected, OnUnread, Registered, Registry, Schedule,
-    Schema,
+    Fire, Handled, Handler, OnRejected, OnUnread, Registered, Registry, Schedule, Schema,
 };
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_KIND_BYTES;
 use crate::types::term::ToTerm;
-use crate::wire::message::{encode_reply, is_err};
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -44,56 +41,6 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub trait EntityState: Default + Serialize + DeserializeOwned + Send + 'static {}
 
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> EntityState for T {}
-
-impl Schema {
-    pub(crate) fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            version: 1,
-            migrate: None,
-            revert: None,
-        }
-    }
-
-    pub(crate) fn versions(&self) -> Versions<'_> {
-        Versions {
-            current: self.version,
-            migrate: self.migrate.as_deref(),
-            revert: self.revert.as_deref(),
-        }
-    }
-
-    fn set_revert(&mut self, revert: Box<json::Revert>) {
-        assert!(self.version > 1, "`revert` follows a version of at least 2");
-        self.revert = Some(revert);
-    }
-
-    pub(crate) fn decode<T: EntityState>(
-        &self,
-        key: &RecordKey,
-        state: &State,
-    ) -> Result<T, Error> {
-        self.decode_with(key, state, json::decode)
-    }
-
-    pub(crate) fn decode_with<T>(
-        &self,
-        key: &RecordKey,
-        state: &State,
-        decode: Decode<T>,
-    ) -> Result<T, Error> {
-        self.read(state.version, &state.data, decode)
-            .map_err(|problem| {
-                let what = format!("{key}, version {}, cannot be read", state.version);
-                tracing::warn!("{what}: {problem:#}");
-                Error::new(ErrorKind::Unreadable, format!("{what}: {problem}"))
-            })
-    }
-
-    fn read<T>(&self, version: u32, data: &[u8], decode: Decode<T>) -> Result<T, Problem> {
-        decode(&self.versions().upgrade(version, data)?)
-    }
-}
 
 /// A durable message that its receiver has refused, as [`Kind::on_rejected`] gets it.
 #[derive(Clone, Debug)]
@@ -569,11 +516,7 @@ impl<T: EntityState> Kind<T> {
     where
         F: Future<Output = M::Reply> + Send + 'static,
     {
-        let handle = Typed {
-            handler,
-            can_fail: is_result::<M::Reply>(),
-            types: PhantomData,
-        };
+        let handle = Typed::<_, A, M>::new(handler);
         let kind = self.schema.name.clone();
         self.handlers.push((
             M::name(),
@@ -610,95 +553,6 @@ impl<T: EntityState> Kind<T> {
             })
         }));
         self
-    }
-}
-
-/// Rust cannot dispatch on whether a type is a `Result`. Its name tells, since both names come from the same compiler.
-fn is_result<R>() -> bool {
-    let path = |name: &'static str| name.split('<').next();
-    path(type_name::<R>()) == path(type_name::<Result<(), ()>>())
-}
-
-/// How a handler gets its entity.
-trait Argument: Sized + Send + 'static {
-    const IS_LOCKED: bool;
-
-    fn get() -> impl Future<Output = Result<Self, Error>> + Send;
-}
-
-impl<T: EntityState> Argument for Entity<T> {
-    const IS_LOCKED: bool = true;
-
-    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
-        Self::current()
-    }
-}
-
-impl<T: EntityState> Argument for Snapshot<T> {
-    const IS_LOCKED: bool = false;
-
-    fn get() -> impl Future<Output = Result<Self, Error>> + Send {
-        Self::current()
-    }
-}
-
-struct Typed<H, T, M> {
-    handler: H,
-    can_fail: bool,
-    types: PhantomData<fn(T, M)>,
-}
-
-impl<H, T: Argument, M: Message, F> Handle for Typed<H, T, M>
-where
-    H: Fn(T, M) -> F + Send + Sync,
-    F: Future<Output = M::Reply> + Send,
-{
-    fn call<'a>(&'a self, asked: Asked<'a>) -> BoxFuture<'a, Result<Returned, Error>> {
-        Box::pin(async move {
-            let message = decode_checked::<M>(asked.bytes, asked.form).map_err(|reason| {
-                Error::invalid(format!(
-                    "the owner reads {} differently: {reason}",
-                    M::name()
-                ))
-            })?;
-            let reply = (self.handler)(T::get().await?, message).await;
-            let reply = encode_reply::<M>(&reply, asked.adds_form)?;
-            Error::check_size(
-                "the reply's size in bytes",
-                reply.len(),
-                funk::limits::MAX_REQUEST_BYTES - 16,
-            )?;
-            // Postcard starts an enum with the index of its variant.
-            let has_failed = self.can_fail && reply.first() == Some(&1);
-            Ok(if has_failed {
-                Returned::Failure(reply)
-            } else {
-                Returned::Success(reply)
-            })
-        })
-    }
-
-    fn deliver<'a>(
-        &'a self,
-        schema: &'a Schema,
-        message: State,
-    ) -> BoxFuture<'a, Result<Returned, Error>> {
-        Box::pin(async move {
-            // A migration may leave the fields that the type has dropped.
-            let decode = match message.version == schema.version {
-                true => json::decode_message::<M>,
-                false => json::decode_entry::<M>,
-            };
-            let message = from_json::<M, _>(&message, schema.versions(), decode)?;
-            let reply = (self.handler)(T::get().await?, message).await;
-            if self.can_fail && is_err(&reply) {
-                let reply = serde_json::to_string(&reply).unwrap_or_else(|_| "an error".to_owned());
-                return Ok(Returned::Failure(
-                    format!("its handler returned {reply}").into(),
-                ));
-            }
-            Ok(Returned::Success(Bytes::new()))
-        })
     }
 }
 

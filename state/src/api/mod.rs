@@ -11,5 +11,7 @@ pub(crate) mod kind;
 pub(crate) mod query;
 pub(crate) mod repeat;
 pub(crate) mod runs;
+mod schema;
 pub(crate) mod snapshot;
 pub(crate) mod subscription;
+mod typed;

@@ -19,6 +19,7 @@ use super::collections::to_json;
 use super::job::{VERSION, decode_bytes};
 use crate::format::runs::{Request, Run, run_name};
 use crate::shell::execution::Execution;
+use crate::shell::spans::current_trace;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{JobOutcome, RetryPolicy};
 use crate::wire::causes::{Cause, DerivedCall, digest};
@@ -81,7 +82,7 @@ impl<A: Serialize + DeserializeOwned, R> JobFunction<A, R> {
             function: self.name.to_owned(),
             argument: to_json(argument, VERSION)?.data,
             policy: None,
-            trace: Bytes::new(),
+            trace: current_trace(),
         })
     }
 }
@@ -201,7 +202,7 @@ impl EntityClient {
             let run = Run {
                 argument: own.argument.clone(),
                 policy: own.policy,
-                trace: own.trace.clone(),
+                trace: own.trace.encode(),
                 request: Some(Request {
                     fingerprint: xxh3_64(&own.argument) ^ caller,
                     call: derived.as_ref().map(DerivedCall::idempotency_key),

@@ -10,6 +10,7 @@ use super::{Denied, Hold, Now, ReplyBudget, Reset, Shard};
 use crate::format::key_type::KeyType;
 use crate::format::record::{Content, Subject, Timer};
 use crate::format::repeat::Repetition;
+use crate::format::trace::TRACES;
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::store::batch::Change;
@@ -31,6 +32,8 @@ pub(crate) struct Due {
     firing: Option<u64>,
     /// Whether all due timers of the entity have failed before.
     pub(crate) is_retry: bool,
+    /// Whether the entity has trace contexts, so that this timer may have one.
+    pub(crate) may_have_trace: bool,
 }
 
 impl Content {
@@ -49,6 +52,7 @@ impl Due {
             repetition: head.repeats.get(name).cloned().map(Box::new),
             firing: head.firings.get(name).copied(),
             is_retry,
+            may_have_trace: head.maps.contains_key(TRACES),
         })
     }
 

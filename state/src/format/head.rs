@@ -12,6 +12,7 @@ use crate::format::record::{Content, State};
 use crate::format::repeat::Repetition;
 use crate::format::steps::Wait;
 use crate::format::tickets::Ticket;
+use crate::format::trace::TRACES;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::{CollectionId, JobId};
@@ -137,7 +138,8 @@ impl Head {
         // The steps of a job count as a part of it.
         let names = self.names().filter(|name| !self.is_steps(name));
         let longest = names.map(String::len).max().unwrap_or(0);
-        let maps = self.maps.keys().filter(|name| !self.is_steps(name));
+        // A request must not fail because of its trace.
+        let maps = (self.maps.keys()).filter(|name| !self.is_steps(name) && *name != TRACES);
         Error::check_size(
             "the number of maps and logs",
             maps.count() + self.logs.len(),

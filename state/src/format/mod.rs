@@ -17,3 +17,4 @@ pub(crate) mod runs;
 mod sections;
 pub(crate) mod steps;
 pub(crate) mod tickets;
+pub(crate) mod trace;

@@ -60,6 +60,16 @@ pub(crate) fn child_rows_in(family: u64, has_ended: bool) -> String {
     child_rows(family) + if has_ended { "ended/" } else { "open/" }
 }
 
+/// The prefix of the rows of a job's watchers. The length keeps names with a slash apart.
+pub(crate) fn watcher_rows(job: &str) -> String {
+    format!("{}/{job}/", job.len())
+}
+
+/// The row with a watcher's [`Parent`] and token.
+pub(crate) fn watcher_row(job: &str, token: u64) -> String {
+    format!("{}{token:016x}", watcher_rows(job))
+}
+
 /// A job with an argument (rule W34).
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Run {
@@ -77,8 +87,10 @@ pub(crate) struct Run {
     pub(crate) queued_ms: Option<u64>,
     /// Why its parent has aborted it. If it is kept, it then leaves its parent.
     pub(crate) aborted: Option<String>,
-    /// The trace context of its caller, as the proxy encodes it.
+    /// The trace context of its caller, as it is stored.
     pub(crate) trace: Bytes,
+    /// The ids of its steps are derived from this (rule W1).
+    pub(crate) seed: u64,
 }
 
 /// What recognises a repeat of the request that has started a run.
@@ -163,6 +175,16 @@ pub(crate) enum Message {
         token: u64,
         work: Option<Work>,
     },
+    /// Asks for an `Ended` once a job has ended that the sender has not started (rule W36).
+    Watch {
+        job: String,
+        token: u64,
+        parent: Parent,
+    },
+    /// Sends that to the next of a job's watchers.
+    WakeWatchers {
+        job: String,
+    },
 }
 
 /// Visits the next page of a family's children.
@@ -199,14 +221,16 @@ mod tests {
                 queued_row("j", 1, 10),
                 family_row("j"),
                 child_rows_in(11, false),
-                child_rows_in(11, true)
+                child_rows_in(11, true),
+                watcher_row("j", 12)
             ],
             [
                 "run/j",
                 "queued/fe/000000000000000a/j",
                 "family/j",
                 "child/000000000000000b/open/",
-                "child/000000000000000b/ended/"
+                "child/000000000000000b/ended/",
+                "1/j/000000000000000c"
             ]
         );
         let (entity, job) = (RecordKey(Bytes::from("e")), "j".to_owned());
@@ -252,15 +276,16 @@ mod tests {
             queued_ms: Some(4),
             aborted: Some("b".to_owned()),
             trace: "t".into(),
+            seed: 6,
         };
-        let messages: [(Message, &[u8]); 6] = [
+        let messages: [(Message, &[u8]); 8] = [
             (
                 Message::Start {
                     job: job(),
                     run: Box::new(run),
                     timeout_ms: Some(5),
                 },
-                b"\0\x01j\x07\x01a\0\x02\x01\x01e\x01p\x01\x01i\x01\x03\x01\x01c\0\x01\x04\x01\x01b\x01t\x01\x05",
+                b"\0\x01j\x07\x01a\0\x02\x01\x01e\x01p\x01\x01i\x01\x03\x01\x01c\0\x01\x04\x01\x01b\x01t\x06\x01\x05",
             ),
             (
                 Message::Ended {
@@ -303,6 +328,15 @@ mod tests {
                 },
                 b"\x05\x01j\x07\0",
             ),
+            (
+                Message::Watch {
+                    job: job(),
+                    token,
+                    parent: parent(),
+                },
+                b"\x06\x01j\x07\x01e\x01p\x01\x01i",
+            ),
+            (Message::WakeWatchers { job: job() }, b"\x07\x01j"),
         ];
         for (message, golden) in messages {
             assert_eq!(encode(&message), golden);

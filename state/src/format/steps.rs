@@ -17,6 +17,8 @@ pub(crate) const UNREAD_MESSAGE: &str = "funk.unread";
 
 /// The map with what outlives the jobs of an entity: unread signals and outcomes.
 pub(crate) const SHARED_MAP: &str = "funk jobs";
+/// The map with those who wait for the ends of an entity's jobs (rule W36).
+pub(crate) const WATCHERS_MAP: &str = "funk watchers";
 /// The map that an entity has while an import has yet to write rows of its jobs (rule W28).
 pub(crate) const IMPORT_MAP: &str = "funk import";
 /// The row of [`SHARED_MAP`] with the names of the jobs that have an outcome, oldest first.
@@ -86,9 +88,10 @@ pub(crate) fn kept_job_of(map: &str) -> Option<&str> {
     map.strip_prefix(KEPT_PREFIX)
 }
 
-/// Whether a map has the name of one that holds steps, signals or outcomes, or marks their import.
+/// Whether a map has the name of one that holds steps, signals, outcomes or watchers, or marks their import.
 pub(crate) fn is_job_map(map: &str) -> bool {
-    map == SHARED_MAP || map == IMPORT_MAP || job_of(map).or(kept_job_of(map)).is_some()
+    [SHARED_MAP, WATCHERS_MAP, IMPORT_MAP].contains(&map)
+        || job_of(map).or(kept_job_of(map)).is_some()
 }
 
 /// The row with the result of a step.
@@ -154,6 +157,11 @@ pub(crate) fn error_rows(step: &str) -> String {
 pub(crate) fn error_rows_of(item: &[u8]) -> Option<&[u8]> {
     item.strip_prefix(b"error/")?;
     Some(&item[..=item.iter().rposition(|byte| *byte == b'/')?])
+}
+
+/// The step in the item of an error, of which this is the part `LENGTH/NAME/NUMBER`.
+pub(crate) fn failed_step(item: &str) -> Option<&str> {
+    Some(item.split_once('/')?.1.rsplit_once('/')?.0)
 }
 
 /// The row with the error that a step yields after so many others.

@@ -18,6 +18,7 @@ pub(crate) mod registry;
 mod scheduler;
 pub(crate) mod service;
 mod shards;
+pub(crate) mod spans;
 pub(crate) mod transaction;
 
 use std::sync::Arc;

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::record::RecordKey;
 use crate::format::runs::{RUN_SUFFIX_BYTES, Run};
+use crate::format::trace::TraceContext;
 use crate::types::error::Error;
 use crate::types::limits::{MAX_NAME_BYTES, MAX_RUN_VALUE_BYTES};
 use crate::types::retry::RetryPolicy;
 
 /// A function of an entity, with an argument.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Invocation {
     /// The entity's kind.
     pub kind: String,
@@ -24,7 +25,7 @@ pub struct Invocation {
     /// How the job is retried.
     pub policy: Option<RetryPolicy>,
     /// The trace context in which the job runs, if any.
-    pub trace: Bytes,
+    pub trace: TraceContext,
 }
 
 impl Invocation {

@@ -6,6 +6,7 @@ printed as a line for testing/suites/jobs/pinned.jsonl. FUNK_FIRST_SEED chooses 
 
 import argparse
 import json
+import os
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -96,12 +97,15 @@ def main() -> None:
     parser.add_argument("--patience", type=float, metavar="SECONDS", help="how long a job that is not at rest may do nothing")
     parser.add_argument("--moves", action="store_true", help="for Rust: has only planned moves, which must repeat no try")
     parser.add_argument("--chaos", action="store_true", help="for an SDK: kills single nodes and deploys by a rolling restart, in place of one outage")
+    parser.add_argument("--spans", action="store_true", help="turns tracing on, and checks the spans of tries")
     parser.add_argument("--released-sdk", action="store_true", help="uses the SDK of the last release throughout")
     parser.add_argument("--upgrade-from", type=absolute, metavar="FUNK", help="begins with this program and the released SDK, and upgrades both")
     options = parser.parse_args()
     require_program(parser, options.program)
     if options.language == "rust" and (options.chaos or options.released_sdk or options.upgrade_from):
         parser.error("--chaos, --released-sdk and --upgrade-from are for the SDKs")
+    if options.spans:
+        os.environ["SPANS"] = "true"
     first, runner = seed_random(default=0), Runner(options)
     # A pinned scenario may show a bug that the last release has.
     pinned = {} if options.released_sdk or options.upgrade_from else read_pinned(options.pinned, options.only)
@@ -116,7 +120,7 @@ def main() -> None:
             if not options.no_shrinking:
                 break
     expect(not failures, "\n".join(failures))
-    tries = f"{events['try']} tries ({events['limited']} under limits)"
+    tries = f"{events['try']} tries ({events['limited']} under limits)" + f", {events['span']} spans" * options.spans
     print(f"{len(pinned) + count} scenarios hold, with {events['start']} attempts, {tries} and {events['order']} orders")
 
 

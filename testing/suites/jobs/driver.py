@@ -6,6 +6,7 @@ Time decides only when an order is sent. The one exception is a job that is not 
 import itertools
 import json
 import math
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -17,6 +18,7 @@ from .lifecycle import Lifecycle, Phase, State
 from .limits import excesses, in_use, uses
 from .paths import Paths
 from .scenario import DEPLOY, KINDS, Json, Released, limited_steps, programs
+from .spans import check_spans
 from .steps import Steps
 
 # So many scenarios play at once. Those that wait for the others do not count.
@@ -128,6 +130,8 @@ class Play:
         Paths(self.scenario, history, released).check()
         Steps(self.scenario, history, released).check(self.target.is_undisturbed)
         check_children(history)
+        if "SPANS" in os.environ:
+            check_spans(history)
         effects = Effects(self.scenario, history, released)
         effects.check()
         self.stopped_scopes = effects.stopped_scopes()

@@ -22,6 +22,7 @@ The `position` orders the events of all keys, and the `time` is in seconds.
   read       the operation `name` has read the `value` of its counter outside any step. It has a `row`, or null
   done       the effect `name` has been committed by itself, as a call is
   child      the child `name` of the job with this `scope` has stored `token`, which it will return. It belongs to no attempt
+  span       the span of a step has ended, with these `attributes`. A try adds its `token` to them. It belongs to no attempt
   restart    an update has started the job anew
   outcome    the operation `name` has yielded `value` and `winner`, or an `error` of some `class`
   raise      the attempt has ended with the error of the operation `name`, or it `gives_up`. A group has one event for each member

@@ -80,6 +80,7 @@ def software(funk: Path, language: str, commit: str | None, program: Path | None
             atexit.register(shutil.rmtree, sdk)
             shutil.copytree(copy.sdk / "dist", sdk / "dist")
             shutil.copy(copy.sdk / "package.json", sdk)
+            (sdk / "node_modules").symlink_to(typescript.install())
         # Inside a package, its own name can be imported.
         return Software(funk, ["node", shutil.copy(program, sdk)], {})
 

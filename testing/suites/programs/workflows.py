@@ -18,8 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from ..client import UNAVAILABLE, request
 from ..cluster import Cluster, Node, crash
-from ..commands import Failed, expect
-from ..processes import TIMEOUT, Process, until
+from ..commands import Argument, Failed, expect
+from ..processes import TIMEOUT, Command, Process, until
 from ..seeds import seed_random
 from .workflow_scenarios import SCENARIOS
 
@@ -121,7 +121,14 @@ class Outside(http.server.BaseHTTPRequestHandler):
 
 
 class Embedded(Cluster):
-    """Copies of a Rust program, which needs no proxy. The program takes the place of `funk`."""
+    """Copies of a Rust program, which needs no proxy. The program takes the place of `funk`, and the `operator` runs the commands."""
+
+    def __init__(self, funk: Argument, program: Command = (), *flags: str, operator: Argument = "funk") -> None:
+        super().__init__(funk, program, *flags)
+        self.operator = operator
+
+    def command(self, *words: Argument, via: Node | None = None) -> Command:
+        return [self.operator, *super().command(*words, via=via)[1:]]
 
     def spawn_node(self, node: Node) -> Process:
         variables = {f"FUNK_{name.upper().replace('-', '_')}": value for name, value in self.settings_of(node).items()}

@@ -25,7 +25,7 @@ from .options import Options, Part, parse
 
 TOOLS = TARGET / "sdk-python"
 TESTS = "sdk/python/tests"
-BEHAVIOURS = "testing/suites/behaviours/programs"
+BEHAVIOURS, TRACES = "testing/suites/behaviours/programs", "testing/suites/traces/programs"
 # The oldest and the newest supported Python, and the tests that depend on the version most.
 VERSIONS = ("python3.11", "python3.15")
 TESTS_OF_VERSIONS = ("annotations", "calls", "dropped", "frameworks", "releases", "routes", "tries", "values")
@@ -63,7 +63,7 @@ def types(_: Options) -> None:
     run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", *sources, cwd=ROOT)
     # These scripts import each other, although their folder is inside a package.
     bases = {"MYPYPATH": os.pathsep.join(["sdk/python/src", BEHAVIOURS])}
-    run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", "--explicit-package-bases", BEHAVIOURS, cwd=ROOT, env=bases)
+    run("mypy", "--config-file", "sdk/python/pyproject.toml", "--cache-dir", TOOLS / "mypy", "--explicit-package-bases", BEHAVIOURS, TRACES, cwd=ROOT, env=bases)
     # Without Node and this variable, pyright would download Node, and look for a newer version of itself.
     provide("node")
     run("pyright", "--project", "sdk/python", cwd=ROOT, env={"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"})

@@ -102,7 +102,7 @@ def types(copy: Copy, _: Options) -> None:
 
 def tests(copy: Copy, options: Options) -> None:
     copy.build()
-    for name in ("client", "values", "terms", "routes", "errors"):
+    for name in ("client", "values", "terms", "routes", "errors", "spans"):
         copy.run_test(name)
     for name in ("entity", "frameworks", "kinds", "jobs", "releases"):
         copy.run_test(name, {"FUNK_PROGRAM": options.funk})

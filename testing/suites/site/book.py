@@ -71,9 +71,8 @@ def build_python_reference() -> None:
 
 def build_typescript_reference() -> None:
     typedoc = lint.node_tools() / "typedoc"
-    # TypeScript looks for Node's types beside this file.
     settings = lint.NODE / "typedoc.tsconfig.json"
-    settings.write_text(json.dumps({"extends": str(ROOT / "sdk/typescript/tsconfig.json")}))
+    settings.write_text(json.dumps({"extends": str(ROOT / "sdk/typescript/tsconfig.json"), "compilerOptions": {"typeRoots": list(map(str, lint.TYPE_ROOTS))}}))
     run(typedoc, "--options", HERE / "typedoc.json", "--tsconfig", settings, "--out", SITE / "api/typescript", cwd=ROOT)
 
 

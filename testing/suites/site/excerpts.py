@@ -3,7 +3,7 @@
 Each paragraph of a block of Rust, Python or TypeScript must occur in one of SOURCES, apart from layout and comments. A block that is
 marked as in `rust,ignore` is exempt, unless it is the first of its page. The tests of the quick starts run their blocks themselves.
 
-The Python and TypeScript of *Getting started* and *A first workflow* count as sources too, because `.ci/full getting-started` runs them.
+The Python and TypeScript of the PAGES_THAT_RUN count as sources too, because `.ci/full getting-started traces` runs them.
 """
 
 import re
@@ -23,13 +23,14 @@ SOURCES = {
         "cluster/examples/shop.rs",
         "cluster/examples/tutorial.rs",
         "cli/examples/shortest.rs",
+        "examples/opentelemetry/src/lib.rs",
     ],
     "python": ["sdk/python/tests/manual.py", "sdk/python/tests/apps/patterns.py"],
     "ts": ["sdk/typescript/test/manual.ts"],
 }
 ALIASES = {"rs": "rust", "py": "python", "typescript": "ts", "javascript": "ts", "js": "ts"}
 QUICK_STARTS = {"docs/learning/python.md", "docs/learning/typescript.md"}
-PAGES_THAT_RUN = ("docs/learning/getting-started.md", "docs/learning/first-workflow.md")
+PAGES_THAT_RUN = ("docs/learning/getting-started.md", "docs/learning/first-workflow.md", "docs/operating/traces.md")
 QUICK_START = re.compile(r"^## Test the shop$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 BLOCK = re.compile(r"^ *```(\w*)([^\n]*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 

@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use funk_state::internal::blob::Failed;
+use funk_state::internal::blob::{Failed, TraceContext};
 use http::StatusCode;
 
 use super::{Phase, Session, Transaction};
 use crate::mutants::{Mutant, mutated};
 use crate::state::collections::{self, hash};
 use crate::state::fault::Fault;
-use crate::state::operation::{Change, Operation, Read, Step};
+use crate::state::indexes;
+use crate::state::operation::{Change, Operation, OwnTrace, Read, Step};
 use crate::state::protocol::version;
 use crate::state::reply::Reply;
-use crate::state::trace::{self, Trace};
-use crate::state::{indexes, steps};
 
 const MAX_KNOWN_ROWS: usize = 4_096;
 
@@ -76,23 +75,14 @@ impl Session {
             }
             Operation::Put(value) => self.write(Some(value)).await?,
             Operation::Delete => self.write(None).await?,
-            Operation::SetTimer(name, due) => {
-                let (trace, blob) = (self.trace.clone(), self.lock().await?);
-                blob.set_timer(&name, due)?;
-                trace.store(blob, &trace::timer(&name))?;
+            Operation::SetTimer(name, due, own) => {
+                let trace = self.trace_or(own);
+                self.lock().await?.set_timer(&name, due, &trace)?;
             }
             Operation::RepeatTimer(name, repeat) => {
-                let blob = self.lock().await?;
-                // It has no trace context, because that trace would never end.
-                if blob.set_repeating_timer(&name, &repeat)? {
-                    Trace::default().store(blob, &trace::timer(&name))?;
-                }
+                self.lock().await?.set_repeating_timer(&name, &repeat)?;
             }
-            Operation::CancelTimer(name) => {
-                let blob = self.lock().await?;
-                blob.cancel_timer(&name);
-                Trace::default().store(blob, &trace::timer(&name))?;
-            }
+            Operation::CancelTimer(name) => self.lock().await?.cancel_timer(&name),
             // A response commits no try, so it needs no such mark.
             Operation::Pending(_) if self.journals.current.is_some() => {}
             Operation::Pending(is_pending) => self.expects_changes = is_pending,
@@ -137,6 +127,10 @@ impl Session {
         Ok(Reply::Done)
     }
 
+    fn trace_or(&self, own: OwnTrace) -> TraceContext {
+        own.map_or_else(|| self.trace.clone(), |own| *own)
+    }
+
     async fn read(&mut self, read: Read) -> Result<Reply, Fault> {
         let reply = collections::read(&*self.lock().await?, &read).await;
         let reply = reply.map_err(|error| self.admission.excuse(error))?;
@@ -154,8 +148,9 @@ impl Session {
         if let Step::Begin {
             child: Some(child), ..
         } = &mut step
+            && child.invocation.trace == TraceContext::default()
         {
-            child.invocation.trace = self.trace.0.clone();
+            child.invocation.trace = self.trace.clone();
         }
         let Step::Begin {
             name,
@@ -207,6 +202,8 @@ impl Session {
         // An error without a policy changes no row, so it leaves the transaction as it has found it.
         let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
         let is_in_try = self.journals.current.is_some();
+        let is_only_child = self.journals.is_empty()
+            && matches!(&step, Step::Begin { child: Some(child), .. } if !child.only_watches);
         let reply = step.apply(self.lock().await?, &job, is_in_try).await;
         let (reply, turn) = reply.map_err(|error| self.admission.excuse(error))?;
         if let Reply::Status(StatusCode::CREATED, text) = &reply {
@@ -225,10 +222,17 @@ impl Session {
         if commits
             && !begins_wait
             && let Some(blob) = self.end()?
-            && let Err(error) = self.admission.commit(blob).await
         {
-            finished.iter().for_each(|name| job.reopen_step(name));
-            return Err(error.into());
+            // The job gets no outcome from these two replies, so thousands of children can share commits.
+            let has_no_outcome = matches!(
+                reply,
+                Reply::Status(StatusCode::RESET_CONTENT | StatusCode::CREATED, _)
+            );
+            let committed = match is_only_child && has_no_outcome {
+                true => self.admission.commit_for_child(blob).await,
+                false => self.admission.commit(blob).await,
+            };
+            committed.inspect_err(|_| finished.iter().for_each(|name| job.reopen_step(name)))?;
         }
         finished.iter().for_each(|name| job.note_progress(name));
         Ok(match turn {
@@ -257,11 +261,13 @@ impl Session {
             let prepared = change.prepare(&*self.lock().await?, index).await;
             prepared.map_err(|error| self.admission.excuse(error))?;
         }
-        let trace = self.trace.clone();
-        if let Change::Job(job, change) = change {
-            let reply = steps::change_job(self.lock().await?, &job, change, &trace).await;
+        if let Change::Job(job, change, own) = change {
+            let (trace, blob) = (self.trace_or(own), self.lock().await?);
+            let changed = blob.change_job(&job, change, trace).await;
+            let reply = changed.and_then(|()| blob.check()).map(|()| Reply::Done);
             return Ok(reply.map_err(|error| self.admission.excuse(error))?);
         }
+        let trace = self.trace.clone();
         Ok(collections::change(self.lock().await?, change, &trace)?)
     }
 

@@ -18,6 +18,7 @@ use funk::runtime::Environment;
 use funk::time::Time;
 use funk::transport::BoxFuture;
 use funk_http::Shard;
+use funk_state::internal::blob::TraceContext;
 use funk_state::internal::blob::{Admission, Begun, Blob, KindName, Upload};
 use futures_util::future::Shared;
 use tokio::sync::oneshot;
@@ -25,7 +26,6 @@ use tokio::sync::oneshot;
 use super::causes::Causes;
 use super::closing::{SocketGuards, Use};
 use super::fault::Fault;
-use super::trace::Trace;
 use super::unsaved::Unsaved;
 use super::urls::Url;
 use crate::mutants::{Mutant, mutated};
@@ -76,7 +76,7 @@ pub(super) struct Session {
     pub(super) upload: Option<Upload>,
     /// Ends when the value that the program has got with a pipelined request is durable.
     pub(super) pending: Option<Shared<BoxFuture<'static, Result<(), funk_state::Error>>>>,
-    pub(super) trace: Trace,
+    pub(super) trace: TraceContext,
     /// Whether the program has announced changes that have not arrived (rule E22).
     expects_changes: bool,
     /// Tells the program that the next commit is durable.
@@ -123,7 +123,7 @@ impl Session {
             bases: Bases::default(),
             upload: None,
             pending: None,
-            trace: Trace::default(),
+            trace: TraceContext::default(),
             expects_changes: false,
             outcome: None,
             is_early: false,
@@ -146,6 +146,10 @@ impl Session {
 
     pub(super) fn kind(&self) -> &KindName {
         self.admission.entity.kind()
+    }
+
+    pub(super) fn key_hash(&self) -> Option<String> {
+        self.admission.entity.key_hash()
     }
 
     pub(super) fn entity_key_bytes(&self) -> usize {

@@ -19,13 +19,17 @@ pub(super) fn add_effect(effects: &mut Effects, operation: &Operation) {
     // Without the times that differ in each attempt.
     let own = match operation {
         Operation::Put(value) => hash(value),
-        Operation::SetTimer(name, _) => hash(name),
+        Operation::SetTimer(name, ..) => hash(name),
         Operation::Change(Change::Expiry(time)) => hash(time.is_some()),
         Operation::Change(Change::Row(map, item, value)) => hash((map, item, value)),
         Operation::Change(Change::Append(log, entry)) => hash((log, entry)),
         Operation::Change(Change::Send {
             kind, key, message, ..
         }) => hash((kind.as_str(), key, message)),
+        // Without the trace, which differs too. Running jobs have stored hashes of this text.
+        Operation::Change(Change::Job(job, change, _)) => {
+            hash(format!("Change(Job({job:?}, {change:?}))"))
+        }
         other => hash(format!("{other:?}")),
     };
     effects.changes = effects.changes.saturating_add(1);

@@ -22,6 +22,7 @@ from ._permits import PERMITTED, Permit
 from ._replay import Replay
 from ._schema import Migrate
 from ._session import Session, Suspended
+from ._spans import Span
 from ._steps import NO_OPTIONS, Options, Step, in_version, with_version
 from ._tasks import start_thread
 from ._tries import CONFLICT, LOST, Try
@@ -112,6 +113,7 @@ class Attempt:
         self.error: BaseException | None = None
         # Whether the job has called `set_result`, which overrides its return value.
         self.has_result = False
+        self.span = Span()
 
     def _wake(self, steps: Iterable[str]) -> None:
         self._watching.wake(steps)
@@ -458,10 +460,15 @@ class Attempt:
         nested: list[None] = []
         token = nested_operations.set(nested)
         try:
-            result = await own.run_action(action, timeout, lost)
-            if own.forks.is_used:
-                await self._await_nested(own.forks, lost)
-            return result
+            with self.span.of_try(own.name, own.number) as span:
+                try:
+                    result = await own.run_action(action, timeout, lost)
+                except NotYet:
+                    span.outcome = "waiting"
+                    raise
+                if own.forks.is_used:
+                    await self._await_nested(own.forks, lost)
+                return result
         finally:
             nested_operations.reset(token)
             # An abandoned action may be inside a pending operation.

@@ -19,6 +19,7 @@ from ._outside import OutsideSession
 from ._rejections import SignalRefused
 from ._schema import Migrate, Revert, Schema
 from ._session import Handle, Session, initial
+from ._spans import with_trace
 from ._times import Retries, repetition, retry_policy, seconds
 from ._typing import ModelOf, Sendable, V
 from ._wire import FunkError, Steps, T, body_of, escape, named, new_name, query
@@ -216,7 +217,7 @@ class BaseEntity(View[V]):
         receiver = f"key={_receiver(key, kind)}" + f"&kind={kind.name}" * (kind.name != DEFAULT_KIND)
         sender = self._session.kind
         notify = "&notify=true" if sender and schema_of(type(message)).name in sender._rejections else ""
-        self._session.write("POST", f"/send?{receiver}&{when}{notify}", kind._pack(message))
+        self._session.write("POST", with_trace(f"/send?{receiver}&{when}{notify}"), kind._pack(message))
 
     def _send_plain(self, when: str, key: Key, message: object) -> None:
         self._session.write("POST", f"/send?key={_receiver(key)}&{when}", self._session.codec.encode(type(message), message))
@@ -232,7 +233,7 @@ class BaseEntity(View[V]):
         Give either `after`, as seconds or a `timedelta`, or `at`, a `datetime`.
         """
         self._check_handler("timer", name)
-        self._session.write("PUT", f"{new_name('timers', name)}?{_when(after, at)}")
+        self._session.write("PUT", with_trace(f"{new_name('timers', name)}?{_when(after, at)}"))
 
     def set_repeating_timer(self, name: str, *, every: float | timedelta | None = None, cron: str | None = None, zone: str = "UTC") -> None:
         """Sets a timer that fires at an interval, or by a cron expression in a time zone. Setting the same again changes nothing.
@@ -283,7 +284,7 @@ class BaseEntity(View[V]):
             if not self._session.kind:
                 raise TypeError("a job with `attempts` needs a Kind, and a handler that is registered with `.job`")
             self._session.kind._handler("job", name)
-        self._session.write("PUT", new_name("jobs", name) + (query(policy) if policy else ""))
+        self._session.write("PUT", with_trace(new_name("jobs", name) + (query(policy) if policy else "")))
 
     def cancel_job(self, name: str) -> None:
         """Ends the job without running `on_job_failed`, and discards its steps, also if it is kept."""

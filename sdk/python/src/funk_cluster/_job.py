@@ -5,7 +5,7 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Unpack, cast, overload
 
 from ._attempt import Action, Attempt, NotYet
@@ -29,7 +29,7 @@ Names = Iterable[str] | Mapping[str, Any]
 # Each action may come with the model of its result, or with all options of a step.
 Actions = Mapping[str, Action | tuple[Action, Any] | Step]
 
-# How a job asks for the end of another: for a second each time, at growing intervals.
+# How a job asks for the outcome of another that it finds running: for a second each time, at growing intervals (rule W36).
 POLL_SECONDS = 1
 POLL_OPTIONS = Options(retry_policy({"max_backoff": 30}), unretried=(JobFailed,))
 
@@ -155,8 +155,15 @@ class BaseJob(BaseEntity[V]):
             raise JobFailed(outcome["reason"])
         return json.dumps(outcome).encode()
 
-    async def _wait_for_job(self, name: str, ask: Action, model: Any) -> Any:
-        data = result_of(json.loads(await self._attempt.step(name, ask, bytes, POLL_OPTIONS)))
+    async def _wait_for_job(self, name: str, kind: Kind, key: Key, job: str, ask: Action, model: Any) -> Any:
+        # A mistyped name would be awaited for ever. A kind without handlers may be another program's.
+        if any(work == "job" for work, _ in kind._handlers):
+            with self._attempt._or_abort():
+                kind._handler("job", job)
+        watch = {"watch": job, "kind": kind.name, "key": kind._key(key)}, b""
+        # A step inside another cannot be woken.
+        options = POLL_OPTIONS if isinstance(self._session, Try) else replace(POLL_OPTIONS, child=watch)
+        data = result_of(json.loads(await self._attempt.step(name, ask, bytes, options)))
         return None if data is None else self._attempt.decode(model, data)
 
 
@@ -267,7 +274,7 @@ class Job(BaseJob[V], Entity[V]):
 
         The result is that of `Kind.job_result`. Several such steps can run at once.
         """
-        return _complete(self._wait_for_job(name, lambda _: complete(self._ask_outcome(kind, key, job)), model))
+        return _complete(self._wait_for_job(name, kind, key, job, lambda _: complete(self._ask_outcome(kind, key, job)), model))
 
     def commit(self) -> None:
         """Makes the changes durable and unlocks the key. Inside an action it commits those of that try, whatever its outcome."""
@@ -380,7 +387,7 @@ class AsyncJob(BaseJob[V], AsyncEntity[V]):
 
         `Job.wait_for_job` has the details.
         """
-        return await self._wait_for_job(name, lambda _: self._ask_outcome(kind, key, job), model)
+        return await self._wait_for_job(name, kind, key, job, lambda _: self._ask_outcome(kind, key, job), model)
 
     async def commit(self) -> None:
         """Makes the changes durable and unlocks the key. Inside an action it commits those of that try, whatever its outcome."""

@@ -6,8 +6,8 @@ import functools
 import inspect
 import json
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,9 +24,9 @@ from ._kind import Handler, Kind
 from ._messages import Envelope, declared_reply, pack_reply
 from ._rejections import NOTICE, Rejected, is_final, open_notice, own_error
 from ._routes import routes_of
-from ._running import TRACE_HEADERS
-from ._runs import function_of
+from ._runs import function_of, plain_name
 from ._session import Session
+from ._spans import Span, span_of_work
 from ._steps import newer_version
 from ._tasks import in_thread, logger
 from ._typing import signature_of
@@ -77,8 +77,7 @@ async def handle(session: Session, header: Callable[[str], str], body: bytes) ->
     if session.caller not in ("timer", "message", "job", "call", "index"):
         return Reply(403, b"this path is reserved for the proxy")
     try:
-        with _trace(header):
-            reply = await _run(session, header, body)
+        reply = await _run(session, header, body)
         # The proxy takes no success from here without this header, so it cannot be lost unnoticed.
         added = {"funk-changes": "[]"}
         if not session.is_waiting:
@@ -112,13 +111,22 @@ async def _run(session: Session, header: Callable[[str], str], body: bytes) -> b
     elif session.caller == "job":
         await _run_job(session, kind, header, body)
     elif session.caller == "timer":
-        handler = kind._handler("timer", header("funk-timer"))
-        await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, header("funk-timer")))
-    elif (envelope := Envelope(body)).type == UNREAD and session.caller == "message":
-        await _hand_back(session, kind, envelope.open(Any)["job"])
+        name = header("funk-timer")
+        with _span(session, header, f"timer {name.partition(':')[0]}", {"funk.timer": name}):
+            handler = kind._handler("timer", name)
+            await _invoke(handler, AsyncEntity(session), Entity(session), _suffix(handler, name))
     else:
-        return await _run_message(session, kind, envelope)
+        envelope = Envelope(body)
+        with _span(session, header, f"{session.caller} {envelope.type}", {"funk.message": str(envelope.type)}):
+            if envelope.type != UNREAD or session.caller != "message":
+                return await _run_message(session, kind, envelope)
+            await _hand_back(session, kind, envelope.open(Any)["job"])
     return b""
+
+
+def _span(session: Session, header: Callable[[str], str], name: str, own: dict[str, str]) -> Span:
+    key = header("funk-key-hash") or session.key.encode(errors="replace").decode()
+    return span_of_work(name, header, {"funk.kind": session.kind_name, "funk.key": key, "funk.attempt": session.attempt, **own})
 
 
 async def _hand_back(session: Session, kind: Kind, job: str) -> None:
@@ -184,7 +192,15 @@ async def _run_job(session: Session, kind: Kind, header: Callable[[str], str], b
         if not (attempt.has_result or attempt.error or session.is_waiting):
             _store_result(session, attempt, name, own, result, is_run)
 
-    await attempt.run(call(), may_give_up=not failure)
+    names = {"funk.job": plain_name(name)} | ({"funk.run": name} if is_run else {})
+    with _span(session, header, f"{'compensation' if failure else 'job'} {name.partition(':')[0]}", names) as span:
+        attempt.span = span
+        try:
+            await attempt.run(call(), may_give_up=not failure)
+        finally:
+            span.error = attempt.error
+            is_stopped = session.cancelled.is_set() or (isinstance(attempt.error, FunkError) and attempt.error is session.failure and attempt.error.status in (409, 410))
+            span.outcome = "waiting" if session.is_waiting else "stopped" if is_stopped else None
 
 
 def _argument(handler: Handler, read: Callable[[], Any], has_begun: bool) -> list[Any]:
@@ -255,26 +271,3 @@ async def _invoke(handler: Handler, if_async: AsyncEntity, if_sync: Entity, argu
 @functools.cache
 def _takes_suffix(handler: Callable[..., Any]) -> bool:
     return len(signature_of(handler).parameters) > 1
-
-
-@functools.cache
-def _opentelemetry() -> Any:
-    try:
-        import opentelemetry.context
-        import opentelemetry.propagate
-    except ImportError:
-        return None
-    return opentelemetry
-
-
-@contextmanager
-def _trace(header: Callable[[str], str]) -> Iterator[None]:
-    """Makes the spans of the handler children of the request that caused it, if the program uses OpenTelemetry."""
-    if not (header("traceparent") and (api := _opentelemetry())):
-        yield
-        return
-    token = api.context.attach(api.propagate.extract({name: header(name) for name in TRACE_HEADERS}))
-    try:
-        yield
-    finally:
-        api.context.detach(token)

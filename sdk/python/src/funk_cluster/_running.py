@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ._spans import TRACE_HEADERS, present_headers
 from ._wire import FunkError, Steps, T, required_secret_url, is_expired
 
 if TYPE_CHECKING:
@@ -12,7 +13,6 @@ if TYPE_CHECKING:
     from ._tries import Try
 
 CAUSE = "funk-cause"
-TRACE_HEADERS = ("traceparent", "tracestate")
 
 # The innermost last. A task may outlive the sessions that it has inherited.
 _sessions: ContextVar[tuple["Session", ...]] = ContextVar("funk_sessions", default=())
@@ -111,4 +111,5 @@ def from_here(request: Callable[[Callable[[], str]], Steps[T]]) -> Steps[T]:
 
 
 def trace_headers() -> dict[str, str]:
-    return dict(_trace.get())
+    """Those of the present span, or else those of the request."""
+    return present_headers() or dict(_trace.get())

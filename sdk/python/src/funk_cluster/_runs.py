@@ -15,6 +15,7 @@ from ._errors import ChildFailed, JobFailed
 from ._keys import Key
 from ._messages import resolved, stable_json
 from ._outcomes import MAX_POLL, ask_outcome, result_of
+from ._spans import present_trace
 from ._times import Duration, Retries, retry_policy, seconds
 from ._typing import signature_of
 from ._wire import Steps, body_of, query
@@ -131,7 +132,7 @@ def child_of(kind: "Kind", key: Key, job: str, argument: object, options: ChildO
     """Also returns the model of the result."""
     own = Invocation(kind, key, job, argument, {name: value for name, value in options.items() if name not in ("timeout", "detach")})
     timeout = None if (duration := options.get("timeout")) is None else seconds(duration)
-    parameters = {**own.parameters, "run": job, "timeout": timeout, "detach": "true" if options.get("detach") else None}
+    parameters = {**own.parameters, "run": job, "timeout": timeout, "detach": "true" if options.get("detach") else None, "trace": present_trace()}
     return Child(parameters, own.body), own.function.result
 
 

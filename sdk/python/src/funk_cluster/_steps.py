@@ -46,6 +46,8 @@ class Options:
 
     @staticmethod
     def parse(options: StepOptions) -> "Options":
+        if not options:
+            return NO_OPTIONS
         if unknown := sorted(options.keys() - StepOptions.__optional_keys__):
             raise TypeError(f"a step has no option {unknown[0]}; use attempts, backoff, max_backoff, timeout, retry, migrate and limit")
         if all(value is None for value in options.values()):

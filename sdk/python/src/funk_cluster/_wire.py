@@ -178,11 +178,7 @@ def _transport(_process: int) -> httpx2.HTTPTransport:
 
 
 def is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return asyncio._get_running_loop() is not None
 
 
 def check_may_block() -> None:
@@ -243,6 +239,13 @@ async def arun(steps: Steps[T], perform: Callable[[Step], Awaitable[Response | N
         return result
 
 
+def _end_of(task: asyncio.Task[Any]) -> asyncio.Future[None]:
+    """Cancelling it leaves the task alone. Each step of a job needs one, and `asyncio.wait` costs more."""
+    ended = task.get_loop().create_future()
+    task.add_done_callback(lambda _: None if ended.done() else ended.set_result(None))
+    return ended
+
+
 async def arun_whole(steps: Steps[T], may_cut_off: Callable[[], bool]) -> T:
     """Runs all steps before it raises a cancellation, unless `may_cut_off`."""
     cancellation: asyncio.CancelledError | None = None
@@ -252,7 +255,7 @@ async def arun_whole(steps: Steps[T], may_cut_off: Callable[[], bool]) -> T:
         task = asyncio.create_task(_aperform(step))
         while not task.done():
             try:
-                await asyncio.wait([task])
+                await _end_of(task)
             except asyncio.CancelledError as error:
                 cancellation = error
                 if may_cut_off():

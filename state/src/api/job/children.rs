@@ -55,6 +55,7 @@ impl<T: EntityState> Job<T> {
                 invocation,
                 timeout: None,
                 is_detached: false,
+                only_watches: false,
             }),
             result: PhantomData,
         }

@@ -38,6 +38,7 @@ use crate::format::runs::plain_name;
 use crate::shell::Shell;
 use crate::shell::execution::{Execution, Reply, Request};
 use crate::shell::records::locking::Outcome;
+use crate::shell::spans::{Work, WorkSpan};
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::Steps;
 use crate::shell::transaction::steps::origin::{Caller, InTurn, Origin};
@@ -355,6 +356,13 @@ impl Run {
             let name = step.map_or_else(|| job.clone(), |step| format!("{job}/{step}"));
             Handler::new(source, &self.kind, name).on(&self.request.key, self.attempt.number)
         })
+    }
+
+    /// The span of a try that runs. A replayed step has none.
+    fn span_of_try(&self, step: &str, number: u32) -> WorkSpan {
+        let (job, entity) = (&self.attempt.name, (&*self.kind, &*self.request.key));
+        let work = Work::Step { job, step, number };
+        WorkSpan::new(&self.shell.node, work, entity, self.attempt.number)
     }
 
     /// Rule W23: discards the changes of the running update if an earlier attempt has committed them.

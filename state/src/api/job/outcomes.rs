@@ -16,14 +16,15 @@ use crate::api::collections::to_json;
 use crate::api::kind::{BoxError, EntityState};
 use crate::format::record::State;
 use crate::shell::service::publishing::NEWS_TIMEOUT;
+use crate::shell::transaction::steps::origin::ChildCall;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::retry::{JobOutcome, RetryPolicy};
 use crate::wire::{Call, SERVICE};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long one poll of `wait_for_job` waits for the other job to end.
+/// How long a try of `wait_for_job` waits for a job that it finds running (rule W36).
 const POLL_DURATION: Duration = Duration::from_secs(1);
-/// The longest backoff between two polls.
+/// The longest backoff between two such tries.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 impl EntityClient {
@@ -116,7 +117,7 @@ impl<T: EntityState> Job<T> {
 
     /// A step whose result is the outcome of another job, of any entity. Several can run at once.
     ///
-    /// It asks at growing intervals of up to 30 s, and holds no task in between.
+    /// This job holds no task meanwhile, and the end of the other wakes it.
     ///
     /// # Errors
     ///
@@ -140,7 +141,8 @@ impl<T: EntityState> Job<T> {
             }
         };
         let policy = RetryPolicy::default().max_backoff(MAX_POLL_INTERVAL);
-        let options = StepOptions::new().policy(policy);
+        let mut options = StepOptions::new().policy(policy);
+        options.child = Some(Box::new(ChildCall::watching(kind, key.clone(), job)));
         self.run.step(name, None, Some(options), ask).await
     }
 }

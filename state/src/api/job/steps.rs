@@ -179,7 +179,7 @@ impl<T: EntityState> Job<T> {
                     .await?;
                 let (step, number) = steps.begin_step(&run.attempt, name, origin, None).await?;
                 *own_turn = run.claim(number);
-                match step {
+                let try_number = match step {
                     Step::Done(stored) => {
                         return Ok(Some(Update::Stored(run.decode_result(
                             &stored,
@@ -189,11 +189,14 @@ impl<T: EntityState> Job<T> {
                     }
                     Step::Failed(error) => return Ok(Some(Update::Failed(error))),
                     Step::Early => return Ok(None),
-                    Step::New(..) | Step::Pending | Step::Lost => {}
-                }
+                    Step::New(_, number) => number,
+                    Step::Pending | Step::Lost => 1,
+                };
                 let change = change.take().expect("only an early step asks again");
-                let result =
-                    change(&mut entity).map_err(|error| own_error.insert(error).to_string())?;
+                let span = run.span_of_try(name, try_number);
+                let result = span.in_scope(|| change(&mut entity));
+                span.end(result.as_ref());
+                let result = result.map_err(|error| own_error.insert(error).to_string())?;
                 let stored = run.encode(name, &result, run.version)?;
                 let mut steps = entity.steps();
                 *own_turn = run.claim(steps.finish_step(&run.attempt, name, stored).await?);
@@ -388,15 +391,21 @@ impl Run {
             let trace = self.trace(Source::Step, Some(name));
             let entity = RecordKey::entity(&self.kind, &self.request.key).ok();
             let cause = self.attempt.cause_of_step(entity, &id, Some(name));
-            let running = CAUSE.sync_scope(cause.clone(), || action(StepTry { id, number }));
-            let running = CAUSE.scope(cause, running);
-            let outcome = match options.timeout {
+            let span = self.span_of_try(name, number);
+            let start = || span.in_scope(|| action(StepTry { id, number }));
+            let running = CAUSE.sync_scope(cause.clone(), start);
+            let running = span.around(CAUSE.scope(cause, running));
+            let outcome: Result<R, BoxError> = match options.timeout {
                 None => running.await.map_err(Into::into),
                 Some(timeout) => match environment.timeout(timeout, running).await {
                     Some(outcome) => outcome.map_err(Into::into),
                     None => Err(StepTimeout { timeout }.into()),
                 },
             };
+            match outcome.as_ref() {
+                Err(error) if error.is::<NotYet>() => span.end_waiting(),
+                outcome => span.end(outcome),
+            }
             match outcome {
                 Ok(result) => {
                     let stored = self.encode(name, &result, self.version);

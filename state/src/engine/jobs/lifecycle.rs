@@ -60,6 +60,17 @@ pub(crate) enum Action {
     Resume,
 }
 
+impl Action {
+    /// Whether it starts a job now, or once the handler of a failure has ended.
+    pub(crate) fn starts_or_queues(self) -> bool {
+        use Action::*;
+        matches!(
+            self,
+            Replace | Supersede | Continue | QueueSuccessor | StartSuccessor
+        )
+    }
+}
+
 /// Who gets a signal or an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Recipient {

@@ -259,7 +259,7 @@ impl Admission {
         draft.is_own = false;
         draft.changes.attempt = self.job.as_ref().map(|job| job.id);
         let is_set = match &self.timer {
-            Some(due) => due.take_from(&mut draft.content, shell.node.now_ms())?,
+            Some(due) => draft.writer(&shell.records).take_timer(due)?,
             None => true,
         };
         let is_current = is_set
@@ -282,6 +282,19 @@ impl Admission {
     pub async fn commit(&self, blob: Blob) -> Result<(), Error> {
         let written = self.write(Some(blob), false, None).await;
         written.map_err(|error| self.excuse(error))
+    }
+
+    /// Commits the beginning of a step that runs a child, and does not wait until that is durable (rule W37).
+    pub async fn commit_for_child(&self, mut blob: Blob) -> Result<(), Error> {
+        let commit = Commit {
+            is_unawaited: true,
+            ..Commit::for_duty(self.duty.as_deref())
+        };
+        blob.check_expiry().map_err(|error| self.excuse(error))?;
+        blob.discard_outdated_terms();
+        let records = &self.entity.shell.records;
+        let committed = blob.transaction.commit(records, commit).await;
+        committed.map_err(|error| self.excuse(error))
     }
 
     /// Passes on an error of its entity. If that is no fault of its job, it uses up no attempt.

@@ -12,6 +12,7 @@ use super::{BlobRef, Calling, KindName};
 use crate::api::collections::{Readable, Writable};
 use crate::api::repeat::Repeat;
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State};
+use crate::format::trace::TraceContext;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::Transaction;
 use crate::shell::transaction::access::{self, Reader, Write as _, Writer};
@@ -83,11 +84,6 @@ impl Blob {
         &self.entity.kind
     }
 
-    /// Whether a map may have rows.
-    pub fn has_map(&self, name: &str) -> bool {
-        self.content().head().maps.contains_key(name)
-    }
-
     /// Shows, until the result is dropped, that the holder of this lock waits for another entity (rule E8).
     pub fn begin_call(&self, kind: &KindName, key: &[u8]) -> Result<Calling, Error> {
         let target = RecordKey::entity(kind.as_str(), key).ok();
@@ -124,12 +120,14 @@ impl Blob {
         data: Bytes,
         delay: Duration,
         notifies: bool,
+        trace: &TraceContext,
     ) {
         let shell = &self.entity.shell;
         self.transaction.draft_mut().writer(&shell.records).send(
             shell.kinds.address(Some(kind.as_str()), MESSAGE, notifies),
             key,
             delay,
+            trace,
             || {
                 Ok(State {
                     version: BYTES_VERSION,
@@ -186,20 +184,25 @@ impl Blob {
     }
 
     /// Sets a timer for a time since 1970. After an error the transaction cannot be committed.
-    pub fn set_timer(&mut self, name: &str, due: Duration) -> Result<(), Error> {
-        self.writer().set_timer(name, crate::later(0, due));
+    pub fn set_timer(
+        &mut self,
+        name: &str,
+        due: Duration,
+        trace: &TraceContext,
+    ) -> Result<(), Error> {
+        self.writer().set_timer(name, crate::later(0, due), trace);
         self.content().check_limits()
     }
 
-    /// Sets a repeating timer, and returns whether that has changed it. After an error the transaction cannot be committed.
-    pub fn set_repeating_timer(&mut self, name: &str, repeat: &Repeat) -> Result<bool, Error> {
-        let is_new = self.writer().repeat_timer(name, &repeat.0);
-        self.check().map(|()| is_new)
+    /// Sets a repeating timer. After an error the transaction cannot be committed.
+    pub fn set_repeating_timer(&mut self, name: &str, repeat: &Repeat) -> Result<(), Error> {
+        self.writer().repeat_timer(name, &repeat.0);
+        self.check()
     }
 
     /// Cancels a timer, if it is set.
     pub fn cancel_timer(&mut self, name: &str) {
-        self.content_mut().cancel_timer(name);
+        self.writer().cancel_timer(name);
     }
 }
 

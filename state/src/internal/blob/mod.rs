@@ -28,10 +28,11 @@ pub use crate::engine::jobs::record::Failed;
 pub use crate::engine::jobs::tries::Plan;
 pub use crate::format::json::merge::{Conflict, merge};
 use crate::format::record::{
-    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, shown_key,
+    ARE_KEYS_SECRET, BYTES_VERSION, Content, PROXY_KIND, RecordKey, redact, shown_key,
 };
 pub use crate::format::runs::RunOutcome;
 pub use crate::format::steps::{IfUnread, Source, StoredError};
+pub use crate::format::trace::TraceContext;
 pub use crate::http::body_hash::BodyHash;
 pub use crate::http::fingerprint::{await_fingerprint, hash_body};
 pub use crate::http::following::Begun;
@@ -51,6 +52,7 @@ pub use crate::shell::transaction::steps::replay::Outcomes;
 pub use crate::shell::transaction::steps::results::Step;
 pub use crate::shell::transaction::steps::signals::Signal;
 pub use crate::shell::transaction::steps::waits::{Awaited, Waited};
+pub use crate::shell::transaction::traces::RunningTrace;
 use crate::types::error::{Error, ErrorKind};
 pub use crate::types::kind_name::KindName;
 pub use crate::wire::causes::{Cause, DerivedCall, Provenance};
@@ -108,6 +110,12 @@ pub struct BlobRef {
 }
 
 impl BlobRef {
+    /// What logs and spans show in place of the key, if keys may be secret.
+    pub fn key_hash(&self) -> Option<String> {
+        let is_secret = self.shell.node.traffic.are_keys_secret();
+        is_secret.then(|| redact(&self.key))
+    }
+
     /// The entity of a request's key.
     pub fn new(entities: &Entities, shard: &Shard) -> Self {
         Self {

@@ -13,6 +13,7 @@ use crate::format::index::SHARD;
 use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::step_row;
 use crate::format::tickets::TicketState;
+use crate::format::trace::TraceContext;
 use crate::shell::transaction::access::Read;
 use crate::shell::transaction::steps::Steps;
 use crate::types::error::Error;
@@ -196,9 +197,14 @@ impl Blob {
     }
 
     /// Starts, ensures or cancels a job.
-    pub async fn change_job(&mut self, job: &str, change: JobChange) -> Result<(), Error> {
+    pub async fn change_job(
+        &mut self,
+        job: &str,
+        change: JobChange,
+        trace: TraceContext,
+    ) -> Result<(), Error> {
         let mut steps = self.steps();
-        steps.writer.change_job(job, change);
+        steps.writer.change_job(job, change, trace);
         steps.apply_queued().await
     }
 

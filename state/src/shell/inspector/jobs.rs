@@ -8,7 +8,6 @@ use super::Inspector;
 use crate::engine::jobs::lifecycle::Phase;
 use crate::engine::jobs::record::JobRecord;
 use crate::engine::rows::Row;
-use crate::format::feed::changes::TRACES;
 use crate::format::key_type::KeyType;
 use crate::format::keys::{last_number, successor};
 use crate::format::record::{Record, RecordKey};
@@ -16,7 +15,6 @@ use crate::format::steps::{Deadline, Source, wait_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::records::reads::Layers;
 use crate::shell::transaction::access::Reader;
-use crate::shell::transaction::changes::JobChange;
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Error, ErrorKind};
@@ -219,7 +217,7 @@ impl Inspector {
         let cancels = is_found && repair == JobRepair::Cancel;
         match repair {
             _ if !is_found => {}
-            JobRepair::Cancel => steps.writer.change_job(job, JobChange::Cancel),
+            JobRepair::Cancel => steps.writer.cancel_job(job),
             JobRepair::Abort(reason) => _ = steps.fail_job(job, &reason).await?,
             JobRepair::Retry if kept_ms.is_some() => _ = steps.resume_job(job).await?,
             JobRepair::Retry => {
@@ -231,10 +229,6 @@ impl Inspector {
                 steps.note_failures(job, None);
                 steps.writer.renew_job(job, None);
             }
-        }
-        let mut writer = steps.writer;
-        if cancels && writer.content.head().maps.contains_key(TRACES) {
-            writer.put(TRACES, format!("jobs/{job}").as_bytes(), None);
         }
         // Also without a change: what has removed the job may not be durable yet.
         transaction.commit(&self.records, Commit::default()).await?;

@@ -25,6 +25,7 @@ use crate::format::position::{POSITION, Position, records_of};
 use crate::format::record::{Content, RecordKey};
 use crate::format::steps::{IMPORT_MAP, Progress, RESUMED, RETRY, SEED};
 use crate::format::tickets::{Failures, TicketState};
+use crate::format::trace::{TraceContext, job_row};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::execution::Request;
@@ -32,10 +33,11 @@ use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::shell::registry::Background;
 use crate::shell::shards::owned;
+use crate::shell::spans::{Work, WorkSpan};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::steps::Steps;
-use crate::shell::transaction::steps::permits::cause_of_job;
+use crate::shell::transaction::steps::permits::{cause_of_job, seed_of};
 use crate::shell::transaction::steps::position::position_row;
 use crate::shell::transaction::stored::Stored;
 use crate::shell::transaction::{Commit, Transaction};
@@ -239,10 +241,11 @@ impl Run<'_> {
         }
         let (seed, gateway) = (seed.map(|row| row.data), &self.scheduler.records.gateway);
         let is_upgraded = gateway.is_upgraded();
+        let run = reader.run(name).await?;
         let mut cause = cause_of_job(
             &self.entity,
             name,
-            self.id,
+            seed_of(self.id, run.as_ref()),
             seed.clone(),
             resumed,
             is_upgraded,
@@ -281,7 +284,11 @@ impl Run<'_> {
             number: job.attempt(),
             failure,
             version,
-            run: reader.run(name).await?,
+            trace: match &run {
+                Some(run) => TraceContext::decode(&run.trace),
+                None => reader.stored_trace(&job_row(name)).await,
+            },
+            run,
             returned: Default::default(),
             node: self.scheduler.node.clone(),
             id: self.id,
@@ -466,14 +473,23 @@ impl Run<'_> {
                 .map_or(Source::Job, |_| Source::FailedJob);
             Handler::new(source, kind, &attempt.name).on(&key, attempt.number)
         });
+        let work = match attempt.failure {
+            None => Work::Job(&attempt.name),
+            Some(_) => Work::Compensation(&attempt.name),
+        };
+        let (node, context) = (&self.scheduler.node, attempt.trace.clone());
+        let (span, running) = WorkSpan::stored(node, work, (kind, &key), attempt.number, context);
         let duty = Duty::Job(self.record.hold.clone());
         let request = Request::background(self.owned, key, None, Some(duty));
-        let result = AssertUnwindSafe(async {
-            run(self.scheduler.shell.clone(), request, attempt.clone()).await
-        })
-        .catch_unwind()
-        .await
-        .map_err(|_| "the job panicked")?;
+        let handler = async { run(self.scheduler.shell.clone(), request, attempt.clone()).await };
+        let result = AssertUnwindSafe(span.around(running.scope(handler)))
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|_| Err("the job panicked".to_owned()));
+        match result.is_ok() && attempt.is_suspended() {
+            true => span.end_waiting(),
+            false => span.end(result.as_ref()),
+        }
         match &result {
             Err(reason) => trace.note(|| Stage::Failed(reason.clone())),
             Ok(()) if attempt.is_suspended() => trace.note(|| {

@@ -19,11 +19,13 @@ use crate::format::record::RecordKey;
 use crate::format::rejected::{NOTICE, Notice, type_of};
 use crate::format::runs::RUN_MESSAGE;
 use crate::format::steps::UNREAD_MESSAGE;
+use crate::format::trace::TraceContext;
 use crate::shell::execution::{Request, Returned};
 use crate::shell::node::counters::Count;
 use crate::shell::records::locking::Held;
 use crate::shell::records::reads::Layers;
 use crate::shell::shards::owned;
+use crate::shell::spans::{Work, WorkSpan};
 use crate::shell::transaction::{Commit, Transaction};
 use crate::store::Scan;
 use crate::types::error::{Context, Error};
@@ -33,6 +35,8 @@ use crate::types::position::Position;
 const MOVES_PER_MESSAGE: usize = 4;
 /// After this time an inbox gives up its place in the schedule.
 const TURN: Duration = Duration::from_secs(1);
+
+type Handling<'a> = BoxFuture<'a, Result<Returned, Error>>;
 
 /// Whether a move has found arrivals, and whether it may have left some.
 struct Moved {
@@ -216,11 +220,13 @@ impl Scheduler {
         let trace = Trace::begin(|| {
             Handler::new(Source::Message, kind, type_of(&message.name)).on(&key, attempt)
         });
-        let handler = self
+        let (context, handler) = self
             .handler_of(kind, &message)
             .inspect_err(|error| trace.note(|| Stage::Failed(error.to_string())))?;
+        let work = Work::Message(type_of(&message.name));
+        let span = WorkSpan::stored(&self.node, work, (kind, &key), attempt, context);
         let request = Request::background(owned, key, None, Some(duty.clone()));
-        let Err(error) = self.run_once(request, &trace, handler).await else {
+        let Err(error) = self.run_once(request, &trace, span, handler).await else {
             return Ok(());
         };
         let Context::Rejected(status) = error.context else {
@@ -248,26 +254,30 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The handler of a message to an entity of this kind.
+    /// The handler of a message to an entity of this kind, and the trace of its sender.
     fn handler_of(
         &self,
         kind: &str,
         message: &StoredMessage,
-    ) -> Result<BoxFuture<'_, Result<Returned, Error>>, Error> {
+    ) -> Result<(TraceContext, Handling<'_>), Error> {
         let name = type_of(&message.name);
         if name == NOTICE {
-            let notice: Notice = postcard::from_bytes(&message.body.data)
+            let mut notice: Notice = postcard::from_bytes(&message.body.data)
                 .map_err(|_| Error::invalid("the notice of a rejection is corrupt"))?;
+            let receiver = notice.receiver.entity_kind().unwrap_or_default();
+            let (context, body) = notice.message.body.split_trace(receiver);
+            notice.message.body = body;
             let name = type_of(&notice.message.name);
             let missing =
                 || Error::invalid(format!("the kind {kind:?} has no `on_rejected` for {name}"));
             let handler = self.kinds.on_rejected(kind, name).ok_or_else(missing)?;
-            return Ok(handler(&self.kinds.handler(name)?.schema, notice));
+            return Ok((context, handler(&self.kinds.handler(name)?.schema, notice)));
         }
         if name == UNREAD_MESSAGE {
             let missing = || Error::invalid(format!("the kind {kind:?} cannot get messages"));
             let handler = self.kinds.on_unread(kind).ok_or_else(missing)?;
-            return Ok(handler(String::from_utf8_lossy(&message.body.data).into()));
+            let job = String::from_utf8_lossy(&message.body.data).into();
+            return Ok((TraceContext::default(), handler(job)));
         }
         let handler = self.kinds.handler(name)?;
         if handler.kind != self.kinds.registered_as(kind) {
@@ -276,8 +286,7 @@ impl Scheduler {
                 handler.kind
             )));
         }
-        Ok(handler
-            .handle
-            .deliver(&handler.schema, message.body.clone()))
+        let (context, body) = message.body.split_trace(kind);
+        Ok((context, handler.handle.deliver(&handler.schema, body)))
     }
 }

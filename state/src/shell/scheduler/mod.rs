@@ -26,7 +26,9 @@ use super::records::Records;
 use super::records::locking::Outcome;
 use super::registry::{Background, Registry};
 use super::shards::Shards;
+use super::spans::WorkSpan;
 use super::transaction::stored::MAX_FURTHER_PAGES;
+use super::transaction::traces::RunningTrace;
 use crate::engine::schedule::Class;
 use crate::types::error::Error;
 use running::RunningJobs;
@@ -136,20 +138,21 @@ impl Scheduler {
         &self,
         request: Request,
         trace: &Trace,
+        (span, running): (WorkSpan, RunningTrace),
         handler: impl Future<Output = Result<Returned, Error>>,
     ) -> Result<(), Error> {
         let mut handler = Some(handler);
         let fired = self.shell.execute(request, trace, move || handler.take());
-        let fired = self
-            .node
-            .environment()
-            .timeout(HANDLER_TIMEOUT, fired)
-            .await;
-        match fired.ok_or_else(|| Error::invalid("the handler timed out"))?? {
-            Outcome::New(Returned::Failure(reason)) => {
+        let fired = span.around(running.scope(fired));
+        let fired = self.node.environment().timeout(HANDLER_TIMEOUT, fired);
+        let result = match fired.await {
+            None => Err(Error::invalid("the handler timed out")),
+            Some(Ok(Outcome::New(Returned::Failure(reason)))) => {
                 Err(Error::invalid(String::from_utf8_lossy(&reason)))
             }
-            _ => Ok(()),
-        }
+            Some(outcome) => outcome.map(drop),
+        };
+        span.end(result.as_ref());
+        result
     }
 }

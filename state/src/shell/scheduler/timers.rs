@@ -13,12 +13,15 @@ use crate::engine::schedule::{Class, Ended, Id, Input, MAX_MESSAGES, Step, Task}
 use crate::engine::{Access, Due, MIN_BACKOFF, Now};
 use crate::format::key_type::KeyType;
 use crate::format::record::RecordKey;
+use crate::format::trace::{TraceContext, timer_row};
 use crate::shell::custody::Standing;
 use crate::shell::execution::Request;
 use crate::shell::node::MAX_HOLD;
 use crate::shell::records::locking::Held;
 use crate::shell::registry::Background;
 use crate::shell::shards::owned;
+use crate::shell::spans::{self, WorkSpan};
+use crate::shell::transaction::access::Reader;
 
 /// Stands for no timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
@@ -232,18 +235,27 @@ impl Scheduler {
     async fn run_handler(
         &self,
         owned: OwnedShard,
-        key: &RecordKey,
+        entity: &RecordKey,
         due: &Due,
     ) -> Result<(), String> {
-        let (kind, key) = key.as_entity().ok_or("its record is corrupt")?;
+        let (kind, key) = entity.as_entity().ok_or("its record is corrupt")?;
         let registered = self
             .kinds
             .by_name(kind)
             .map_err(|error| error.to_string())?;
         let trace =
             Trace::begin(|| Handler::new(Source::Timer, kind, &due.name).on(&key, due.attempt()));
+        let mut context = TraceContext::default();
+        if due.may_have_trace
+            && let Ok(content) = Box::pin(self.records.snapshot(owned, entity)).await
+        {
+            let reader = Reader::unlocked(&self.records, owned, entity, &content);
+            context = Box::pin(reader.stored_trace(&timer_row(&due.name))).await;
+        }
+        let work = spans::Work::Timer(&due.name);
+        let span = WorkSpan::stored(&self.node, work, (kind, &key), due.attempt(), context);
         let request = Request::background(owned, key, Some(due.clone()), None);
-        self.run_once(request, &trace, (registered.fire)(kind, due.clone()))
+        self.run_once(request, &trace, span, (registered.fire)(kind, due.clone()))
             .await
             .map_err(|error| error.to_string())
     }

@@ -34,6 +34,7 @@ use super::registry::Registry;
 use super::scheduler::Scheduler;
 use super::shards::memory::Memory;
 use super::shards::{Queues, Shards};
+use super::spans::{Work, WorkSpan};
 use crate::format::head::Head;
 use crate::format::index::SHARD;
 use crate::format::record::RecordKey;
@@ -317,6 +318,8 @@ impl Server {
                 let trace = Trace::begin(|| {
                     Handler::new(Source::Call, &handler.kind, name).on(&call.key, 1)
                 });
+                let entity = (&*handler.kind, &*call.key);
+                let span = WorkSpan::new(&self.shell.node, Work::Call(name), entity, 1);
                 let request = Request {
                     owned,
                     key: std::mem::take(&mut call.key),
@@ -331,12 +334,18 @@ impl Server {
                     form: Form::split(rest).1,
                     adds_form: self.shell.gateway.is_upgraded(),
                 };
-                let outcome = self
-                    .shell
-                    .execute(request, &trace, || Some(handler.handle.call(message)))
-                    .await?;
+                let start = || Some(handler.handle.call(message));
+                let outcome = span
+                    .around(self.shell.execute(request, &trace, start))
+                    .await;
+                match &outcome {
+                    Ok(Outcome::New(Returned::Failure(_))) => {
+                        span.end(Err::<(), _>("its handler returned an error"));
+                    }
+                    outcome => span.end(outcome.as_ref()),
+                }
                 let (Outcome::New(Returned::Success(reply) | Returned::Failure(reply))
-                | Outcome::Replayed(reply)) = outcome;
+                | Outcome::Replayed(reply)) = outcome?;
                 // Only a caller that has given a form can read one.
                 Ok(match message.form {
                     Some(_) => reply,

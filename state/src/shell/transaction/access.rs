@@ -12,13 +12,14 @@ use serde::de::DeserializeOwned;
 
 use super::attempt::Attempt;
 use super::changes::Changes;
-use crate::engine::Hold;
 use crate::engine::rows::{Outgoing, Row};
+use crate::engine::{Due, Hold};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::position::READS;
 use crate::format::record::{Content, RecordKey, State};
 use crate::format::repeat::Rule;
+use crate::format::trace::{TraceContext, timer_row};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
@@ -344,8 +345,9 @@ impl Writer<'_> {
     }
 
     /// Sets a timer that fires once.
-    pub(crate) fn set_timer(&mut self, name: &str, due_ms: u64) {
+    pub(crate) fn set_timer(&mut self, name: &str, due_ms: u64, trace: &TraceContext) {
         self.content.set_timer(name, due_ms);
+        self.store_trace(|| timer_row(name), trace);
         // An earlier firing may have been due at the same time (rule E28).
         if due_ms <= self.records.node.now_ms() {
             self.content
@@ -363,7 +365,26 @@ impl Writer<'_> {
                 .repeat_timer(name, rule, writer.records.node.now_ms())?;
             Ok(())
         });
+        // It has no trace context, because no request causes its firings.
+        if is_new {
+            self.forget_trace(|| timer_row(name));
+        }
         is_new
+    }
+
+    /// Returns whether it was set.
+    pub(crate) fn cancel_timer(&mut self, name: &str) -> bool {
+        self.forget_trace(|| timer_row(name));
+        self.content.cancel_timer(name)
+    }
+
+    /// Removes the timer that is firing, or sets it for its next time. Returns whether it was still set.
+    pub(crate) fn take_timer(&mut self, due: &Due) -> Result<bool, Error> {
+        let is_set = due.take_from(self.content, self.records.node.now_ms())?;
+        if is_set {
+            self.forget_trace(|| timer_row(&due.name));
+        }
+        Ok(is_set)
     }
 
     fn set(&mut self, key: Bytes, value: Option<Result<State, Error>>) {
@@ -456,6 +477,7 @@ impl Writer<'_> {
         address: Result<Address<'_>, Error>,
         key: &[u8],
         delay: Duration,
+        trace: &TraceContext,
         body: impl FnOnce() -> Result<State, Error>,
     ) {
         self.attempt(|writer| {
@@ -464,9 +486,13 @@ impl Writer<'_> {
                 name,
                 notifies,
             } = address?;
+            let max_bytes = match notifies {
+                true => MAX_RETURNED_MESSAGE_BYTES,
+                false => MAX_ROW_BYTES,
+            };
             let mut message = StoredMessage {
                 name: name.to_owned(),
-                body: body()?,
+                body: body()?.with_trace(kind, &writer.encode_trace(trace), max_bytes),
             };
             check_row(&message.body)?;
             if notifies {

@@ -19,6 +19,7 @@ use crate::engine::jobs::record::Failed;
 use crate::format::record::State;
 use crate::format::runs::{Run, RunOutcome};
 use crate::format::steps::{order_item, step_row};
+use crate::format::trace::TraceContext;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::node::Node;
 use crate::types::error::{Error, ErrorKind};
@@ -46,6 +47,8 @@ pub struct Attempt {
     pub version: Option<u32>,
     /// Its argument and its parent, if the job is a run.
     pub(crate) run: Option<Run>,
+    /// That of the request that has started the job.
+    pub(crate) trace: TraceContext,
     /// What the handler has returned. The commit that ends the job stores it.
     pub(crate) returned: OnceLock<State>,
     /// The job's id when the attempt began.
@@ -78,11 +81,6 @@ impl Attempt {
     /// `None` unless the job is a run.
     pub fn argument(&self) -> Option<Bytes> {
         Some(self.run.as_ref()?.argument.clone())
-    }
-
-    /// The trace context of a run's caller. `None` unless the job is a run.
-    pub fn trace(&self) -> Option<Bytes> {
-        Some(self.run.as_ref()?.trace.clone())
     }
 
     /// How the child of a step has ended, once a try of that step has begun.

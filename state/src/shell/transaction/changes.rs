@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::engine::rows::Edits;
 use crate::format::head::Head;
 use crate::format::record::State;
+use crate::format::trace::TraceContext;
 use crate::types::error::Error;
 use crate::types::ids::JobId;
 use crate::types::retry::RetryPolicy;
@@ -33,7 +34,7 @@ pub(crate) struct Changes {
     /// The id of the job whose attempt makes the changes.
     pub(crate) attempt: Option<JobId>,
     /// The changes of jobs that need a read, and are carried out before the next look at a job or the commit.
-    pub(super) queued_jobs: Vec<(String, JobChange)>,
+    pub(super) queued_jobs: Vec<(String, JobChange, TraceContext)>,
     /// Set while they are carried out. If that is cut off, it stays set.
     pub(super) is_applying_jobs: bool,
     /// The running jobs that the transaction has ensured, with the policy that it would have started them with (rule W15).
@@ -60,7 +61,7 @@ impl Changes {
     /// Whether a queued change ends or replaces this job.
     pub(crate) fn ends_job(&self, job: &str) -> bool {
         let mut queued = self.queued_jobs.iter();
-        queued.any(|(name, change)| name == job && !matches!(change, JobChange::Ensure(_)))
+        queued.any(|(name, change, _)| name == job && !matches!(change, JobChange::Ensure(_)))
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {

@@ -134,7 +134,7 @@ impl Draft {
     pub(crate) fn has_job(&self, job: &str) -> bool {
         let (head, queued) = (self.content.head(), self.changes.queued_jobs.iter());
         let (mut has_job, mut is_kept) = (head.jobs.contains_key(job), head.kept.contains_key(job));
-        for (_, change) in queued.filter(|(name, _)| name == job) {
+        for (_, change, _) in queued.filter(|(name, ..)| name == job) {
             let cancels = matches!(change, JobChange::Cancel);
             is_kept &= !cancels;
             has_job = !cancels && !is_kept;

@@ -6,6 +6,7 @@
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
 //! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
+//! | [`traces`] | stores trace contexts with timers, messages and jobs (rule E44) |
 //! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W19 |
 
 pub(crate) mod access;
@@ -15,6 +16,7 @@ pub(crate) mod draft;
 mod rejections;
 pub(crate) mod steps;
 pub(crate) mod stored;
+pub(crate) mod traces;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +60,8 @@ pub(crate) struct Commit<'a> {
     pub(crate) idempotency_key: Option<Arc<ReceiptLocks>>,
     /// Whether to wait for all that the shard has accepted. Without this, the commit of a message does not wait at all.
     pub(crate) awaits_shard: bool,
+    /// Whether an accepted commit returns before it is durable. Only for a caller that acts on nothing before its next commit (rule W37).
+    pub(crate) is_unawaited: bool,
     /// Whether to store the draft without [settling](Draft::settle) it. For a caller that changes no map, and whose messages have no limit.
     pub(crate) is_verbatim: bool,
 }
@@ -320,7 +324,9 @@ fn queue(
             written => written,
         };
         // A message has no response that could leave early.
-        if let Some(Duty::Message(..)) = commit.duty {
+        if matches!(commit.duty, Some(Duty::Message(..)))
+            || (commit.is_unawaited && written.is_ok())
+        {
             return Ok((written, None));
         }
         let receipt = receipt.filter(|_| written == Ok(Written::Queued));

@@ -82,7 +82,10 @@ impl Draft {
         let json = serde_json::to_vec(&rejection).expect("plain data always encodes");
         let mut writer = self.writer(records);
         if is_kept && !mutated(Mutant::RejectedMessageLost) {
-            for (item, value) in rows(id).iter().zip([message.body.clone(), bytes(json)]) {
+            for (item, value) in rows(id)
+                .iter()
+                .zip([message.body.clone().exportable(), bytes(json)])
+            {
                 writer.note_rejection(item.as_bytes(), &value);
                 writer.put(MAP, item.as_bytes(), Some(Ok(value)));
             }

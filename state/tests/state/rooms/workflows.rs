@@ -437,6 +437,58 @@ fn w10_requests_and_jobs_get_the_outcome_of_the_latest_start() {
     });
 }
 
+/// More jobs wait than one commit wakes. Their waits outlast the first check.
+#[test]
+fn w36_the_end_of_a_job_wakes_those_that_wait_for_it_without_polling() {
+    const WAITERS: usize = 70;
+    on_both_stores(async |world| {
+        program(async |job| {
+            if job.key() == "a" {
+                let result = job.wait_for::<u64>("go", HOUR).await?;
+                return Ok(job.set_result(&result).await?);
+            }
+            effect("attempt");
+            let outcome = job.wait_for_job::<u64>("join", "room", "a", "order");
+            effect(format!("{:?}", outcome.await?));
+            Ok(())
+        });
+        let count =
+            |text: &str| EFFECTS.with_borrow(|all| all.iter().filter(|it| *it == text).count());
+        let start = async |key: String| {
+            let key: &str = key.leak();
+            world
+                .change(key, async |mut room| room.start_job("order"))
+                .await
+        };
+        world.order().await;
+        for number in 0..=WAITERS {
+            start(format!("w{number}")).await;
+        }
+        sleep(1_000).await;
+        assert!(
+            world
+                .client
+                .cancel_job("room", "w0", "order")
+                .await
+                .unwrap()
+        );
+        sleep(70_000).await;
+        assert_eq!(count("attempt"), WAITERS + 1);
+        world.signal("go", 7).await;
+        sleep(2_000).await;
+        assert_eq!(count("Succeeded(7)"), WAITERS);
+        let watched = world.client.get("room", "a").await.unwrap().unwrap();
+        assert!(!watched.maps.contains_key("funk watchers"));
+
+        world.order().await;
+        start("late".to_owned()).await;
+        sleep(1_000).await;
+        world.change("a", async |mut room| room.delete()).await;
+        sleep(2_000).await;
+        assert_eq!(count("NoResult"), 1);
+    });
+}
+
 /// In the backup the job waits for `late`. The signal `early` is among its own rows, where release 0.1.2 stored signals.
 #[test]
 fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {

@@ -76,6 +76,7 @@ const SHELL_PARTS: &[&str] = &[
     "pipeline",
     "records",
     "transaction",
+    "spans",
     "declarations",
     // The struct through which handlers reach the parts before it, and the registry.
     "Shell",

@@ -16,6 +16,13 @@ const log = openSync(`${FOLDER}/events`, 'a');
 let tokens = 0;
 const newToken = () => `${process.pid}-${tokens++}`;
 
+const tracing = process.env.SPANS && (await import('@opentelemetry/api'));
+if (tracing) {
+  const { NodeTracerProvider } = await import('@opentelemetry/sdk-trace-node');
+  const onEnd = ({ attributes }) => 'funk.step' in attributes && note({ key: attributes['funk.key'] }, 'span', { attributes });
+  new NodeTracerProvider({ spanProcessors: [{ onStart() {}, onEnd }] }).register();
+}
+
 const [Credit, Statement] = [message('Credit'), message('Statement')];
 const banks = new Kind('bank');
 banks.on(Credit, async (bank, text) => void (await bank.update((texts = []) => [...texts, text])));
@@ -288,6 +295,7 @@ class Attempt {
   async act({ name, tries }, id, signal) {
     const { job } = this;
     const token = newToken();
+    tracing?.trace.getActiveSpan()?.setAttribute('token', token);
     this.note('try', { name, token, id, number: id && job.tryNumber });
     const effects = tries[Math.min(countRun(this.#scope, name), tries.length - 1)].split(' ');
     const how = effects.pop();

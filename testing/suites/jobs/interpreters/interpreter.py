@@ -19,6 +19,8 @@ import funk_cluster
 import uvicorn
 from funk_cluster import AsyncEntity, AsyncJob, GiveUp, Job, Kind
 from funk_cluster.asgi import FunkMiddleware, entity
+from opentelemetry import trace
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 
 Json = dict[str, Any]
 
@@ -74,6 +76,12 @@ def complete(work: Coroutine[Any, Any, Any]) -> Any:
 
 def note(flow: AsyncEntity, sort: str, **fields: object) -> None:
     os.write(log, f"\n{json.dumps({'key': flow.key, 'type': sort, 'time': time.time(), **fields})}\n".encode())
+
+
+class Spans(SpanProcessor):  # type: ignore[misc]
+    def on_end(self, span: ReadableSpan) -> None:
+        if "funk.step" in (attributes := dict(span.attributes or {})):
+            os.write(log, f"\n{json.dumps({'key': attributes['funk.key'], 'type': 'span', 'time': time.time(), 'attributes': attributes})}\n".encode())
 
 
 def record(flow: AsyncEntity, sort: str, entry: str | None = None, **fields: object) -> str:
@@ -341,6 +349,7 @@ class Attempt:
 
     async def act(self, step: Json, id: str | None) -> str:
         job, token, plans = self.job, next(tokens), step["tries"]
+        trace.get_current_span().set_attribute("token", token)
         self.note("try", name=step["name"], token=token, id=id, number=job.try_number if id else None)
         *effects, how = plans[min(count_run(self.scope, step["name"]), len(plans) - 1)].split()
         for effect in effects:
@@ -469,6 +478,9 @@ def kind(name: str, is_strict: bool = False, handles_failures: bool = False, han
     return flows
 
 
+if "SPANS" in os.environ:
+    trace.set_tracer_provider(provider := TracerProvider())
+    provider.add_span_processor(Spans())
 banks.on(Credit)(credit)
 banks.on(Statement)(statement)
 helpers.job("help")(run_child)

@@ -82,6 +82,34 @@ fn a_value_is_not_replaced_by_an_earlier_version() {
 }
 
 #[test]
+fn e44_work_gets_the_programs_own_context_unless_that_is_not_sampled_and_a_secret_key_gets_a_hash()
+{
+    let scratch = Scratch::new("state-traces");
+    let file = scratch.join("routes.toml");
+    let routes = r#"route = ["/carts/{key} kind=cart", "/me key=header:x-session kind=session"]"#;
+    std::fs::write(&file, routes).unwrap();
+    let proxy = Puppet::alone(&scratch, &format!("--state log --config {file}"));
+    let own = format!("00-{TRACE}-{:016}-01", 2);
+    for (given, expected) in [
+        (format!("{own}%20a=b"), Some(&*own)),
+        (own.replace("-01", "-00"), None),
+    ] {
+        let of_request = format!("traceparent: 00-{TRACE}-{:016}-01\r\n", 1);
+        let (mut client, mut handler) = proxy.call("POST /carts/ann", &of_request);
+        let timer = format!("/timers/t?at=1&trace={given}");
+        handler.state("PUT", &timer).is(204, "");
+        handler.respond(200, "");
+        client.read().is(200, "");
+        let mut timer = proxy.next("POST /.funk");
+        let header = |name| timer.request.header(name);
+        assert_eq!(header("traceparent"), expected);
+        assert_eq!(header("tracestate"), expected.and(Some("a=b")));
+        assert!(header("funk-key-hash").unwrap().starts_with('#'));
+        succeed(&mut timer, "");
+    }
+}
+
+#[test]
 fn work_of_a_kind_needs_no_flag_and_carries_the_trace_of_its_cause() {
     let scratch = Scratch::new("state-handlers");
     let proxy = with_carts(&scratch);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::origin::{Caller, ChildCall};
 use super::runs::decode;
@@ -116,7 +117,10 @@ impl Steps<'_> {
         }
         self.writer.records.gateway.check_runs()?;
         // A retry would get the same argument.
-        let checked = call.invocation.check();
+        let checked = match call.only_watches {
+            true => call.invocation.entity().map(drop),
+            false => call.invocation.check(),
+        };
         checked.inspect_err(|error| attempt.exhaust(Some(step), error.to_string()))
     }
 
@@ -139,7 +143,9 @@ impl Steps<'_> {
             return Ok(false);
         }
         let errors = attempt.read(|state| state.errors.count(step));
-        if let Some(child) = self.view().shared::<Child>(&ended).await? {
+        let earlier = self.view().shared::<Child>(&ended).await?;
+        let is_first_start = earlier.is_none() && errors == 0 && attempt.failure.is_none();
+        if let Some(child) = earlier {
             // A child starts anew if the parent has aborted it, or calls its step again after its failure.
             let is_current = child.round == family.round && child.errors >= errors;
             if let Some(outcome) = child.outcome.filter(|it| it.is_ok() || is_current) {
@@ -156,26 +162,40 @@ impl Steps<'_> {
         let child = Child {
             step: step.to_owned(),
             entity: invocation.entity()?,
-            job: run_name(&invocation.function, step_id),
+            job: match call.only_watches {
+                true => invocation.function.clone(),
+                false => run_name(&invocation.function, step_id),
+            },
             token: self.writer.records.node.new_id(),
             round: family.round,
             errors,
             is_detached: call.is_detached,
             outcome: None,
         };
-        let run = Run {
-            token: child.token,
-            argument: invocation.argument.clone(),
-            policy: invocation.policy,
-            trace: invocation.trace.clone(),
-            depth: (attempt.run.as_ref()).map_or(1, |own| own.depth.saturating_add(1)),
-            parent: Some(self.address(job, family.id, step_id)),
-            ..Run::default()
-        };
-        let start = Message::Start {
-            job: child.job.clone(),
-            run: Box::new(run),
-            timeout_ms: call.timeout.map(|timeout| later(0, timeout)),
+        let (token, parent) = (child.token, self.address(job, family.id, step_id));
+        let start = match call.only_watches {
+            true => Message::Watch {
+                job: child.job.clone(),
+                token,
+                parent,
+            },
+            false => Message::Start {
+                job: child.job.clone(),
+                run: Box::new(Run {
+                    token,
+                    seed: match is_first_start {
+                        true => xxh3_64(step_id.as_bytes()),
+                        false => token,
+                    },
+                    argument: invocation.argument.clone(),
+                    policy: invocation.policy,
+                    trace: self.writer.encode_trace(&invocation.trace),
+                    depth: (attempt.run.as_ref()).map_or(1, |own| own.depth.saturating_add(1)),
+                    parent: Some(parent),
+                    ..Run::default()
+                }),
+                timeout_ms: call.timeout.map(|timeout| later(0, timeout)),
+            },
         };
         family.open += 1;
         self.put_family(job, family)?;
@@ -380,6 +400,10 @@ impl Steps<'_> {
             runs.extend(stored.run(job).await?.map(|run| (job, run)));
         }
         let children = stored.open_children().await?;
+        // The next check wakes any further ones.
+        for (_, parent, token) in stored.watchers("").await? {
+            self.wake_watcher(parent, token)?;
+        }
         for (job, run) in runs {
             let is_own = head.jobs.get(job).copied() == self.writer.changes.attempt;
             if is_own || run.parent.is_some() {

@@ -203,6 +203,8 @@ impl Steps<'_> {
             self.remove_ticket(attempt, step);
             attempt.end_try(step);
             if is_retried {
+                // The job that it has watched runs again, so the next try needs a new watch (rule W36).
+                self.forget_child(attempt, step);
                 return Ok((true, None));
             }
         }

@@ -8,6 +8,7 @@ use crate::format::steps::{
     OVERDUE, RETRY, SHARED_MAP, Wait, failure_row, kept_map_of, map_of, result_row,
 };
 use crate::format::tickets::{Ticket, TicketState};
+use crate::format::trace::{TraceContext, job_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Writer;
 use crate::shell::transaction::changes::JobChange;
@@ -18,12 +19,14 @@ use crate::types::retry::RetryPolicy;
 
 impl Writer<'_> {
     /// Starts, ensures or cancels a job. If the effect depends on the job's rows, the change is [queued](super::Steps::apply_queued).
-    pub(crate) fn change_job(&mut self, job: &str, change: JobChange) {
+    pub(crate) fn change_job(&mut self, job: &str, change: JobChange, trace: TraceContext) {
         let job = &*self.resolve(job);
         let head = self.content.head();
         let is_known = head.jobs.contains_key(job) || head.kept.contains_key(job);
         if is_known || !self.changes.queued_jobs.is_empty() {
-            self.changes.queued_jobs.push((job.to_owned(), change));
+            self.changes
+                .queued_jobs
+                .push((job.to_owned(), change, trace));
         } else if let JobChange::Start(policy)
         | JobChange::Supersede(policy)
         | JobChange::Ensure(policy) = change
@@ -31,7 +34,12 @@ impl Writer<'_> {
             self.check_room_for_job();
             self.begin_job(job, policy);
             self.note_if_overdue(job);
+            self.store_trace(|| job_row(job), &trace);
         }
+    }
+
+    pub(crate) fn cancel_job(&mut self, job: &str) {
+        self.change_job(job, JobChange::Cancel, TraceContext::default());
     }
 
     /// In the transaction of a run, the name of its function stands for the run itself, as a job's own name does (rule W34).

@@ -11,6 +11,7 @@
 //! | [`runs`] | starts and ends the jobs that have an argument |
 //! | [`children`] | starts the children of a job, takes their ends, and aborts them |
 //! | [`run_messages`] | carries out what parents and children send each other |
+//! | [`watchers`] | wakes the jobs that wait for the end of another |
 //! | [`errors`] | the errors of steps, and their retries |
 //! | [`order`] | the order in which a job gets its outcomes |
 //! | [`permits`] | derives the ids of steps, and lets a job begin one by itself |
@@ -43,6 +44,7 @@ pub(crate) mod signals;
 mod tickets;
 mod unread;
 pub(crate) mod waits;
+mod watchers;
 
 use bytes::Bytes;
 use funk::OwnedShard;
@@ -98,7 +100,7 @@ impl Reader<'_> {
         self.job_row(job, item).await?.map(parse).transpose()
     }
 
-    async fn one_row(&self, map: &str, item: &str) -> Result<Option<State>, Error> {
+    pub(super) async fn one_row(&self, map: &str, item: &str) -> Result<Option<State>, Error> {
         let items = Items::all().from(item).before(successor(item.as_bytes()));
         let rows = self.items(map, &items, 1).await?;
         rows.first().map(|(_, row)| State::of_row(row)).transpose()

@@ -6,6 +6,7 @@ use crate::format::steps::{
     EXHAUSTED, EXPIRED_REASON, FAILURE, KEEP, Mailbox, OVERDUE, REPLACED_REASON, SHARED_MAP,
     Source, Successor, failure_row, mailbox_row, result_row, successor_row,
 };
+use crate::format::trace::{TraceContext, job_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::attempt::Attempt;
 use crate::shell::transaction::changes::JobChange;
@@ -38,8 +39,8 @@ impl Steps<'_> {
         let queued = std::mem::take(&mut self.writer.changes.queued_jobs);
         let was_interrupted = self.writer.changes.is_applying_jobs;
         self.writer.changes.is_applying_jobs |= !queued.is_empty();
-        for (job, change) in queued {
-            if let Err(error) = Box::pin(self.apply_change(&job, change)).await {
+        for (job, change, trace) in queued {
+            if let Err(error) = Box::pin(self.apply_change(&job, change, &trace)).await {
                 return Err(self.writer.changes.error.get_or_insert(error).clone());
             }
         }
@@ -47,7 +48,12 @@ impl Steps<'_> {
         Ok(())
     }
 
-    async fn apply_change(&mut self, job: &str, change: JobChange) -> Result<(), Error> {
+    async fn apply_change(
+        &mut self,
+        job: &str,
+        change: JobChange,
+        trace: &TraceContext,
+    ) -> Result<(), Error> {
         let is_own = self.writer.is_run_by(job);
         let phase = self.phase(job).await?;
         let (order, policy) = match change {
@@ -70,7 +76,11 @@ impl Steps<'_> {
         if (phase, order) == (Phase::Running, Order::Ensure) {
             self.writer.changes.ensured.insert(job.to_owned(), policy);
         }
-        self.carry_out(job, phase.on(order), policy).await
+        let action = phase.on(order);
+        if action.starts_or_queues() {
+            self.writer.store_trace(|| job_row(job), trace);
+        }
+        self.carry_out(job, action, policy).await
     }
 
     /// Whether the code of a job has stored anything. Otherwise the handler of its failure could find nothing to undo.
@@ -145,6 +155,8 @@ impl Steps<'_> {
             }
             Action::End => {
                 self.end_job(job).await?;
+                self.writer.forget_trace(|| job_row(job));
+                self.note_end_for_watchers(job)?;
                 Box::pin(self.end_run(job)).await?;
             }
             Action::Replace => {
@@ -193,6 +205,7 @@ impl Steps<'_> {
                     tracing::warn!(%node, entity = %self.writer.key, job, "a queued start is dropped, because its job has failed for good and is kept");
                 }
                 self.keep_job(job).await?;
+                self.note_end_for_watchers(job)?;
                 Box::pin(self.leave_parent_if_aborted(job)).await?;
             }
             Action::Resume => self.restore_job(job).await?,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::engine::jobs::attempt::Receiver;
 use crate::wire::runs::Invocation;
 
@@ -29,6 +31,26 @@ pub struct ChildCall {
     pub timeout: Option<Duration>,
     /// Whether it continues after its parent has ended or failed.
     pub is_detached: bool,
+    /// Whether the step starts nothing, and waits for the end of the job that has the function's name (rule W36).
+    pub only_watches: bool,
+}
+
+#[cfg_attr(not(feature = "http"), allow(unreachable_pub))]
+impl ChildCall {
+    /// Holds back the tries of a step until this job has ended.
+    pub fn watching(kind: &str, key: Bytes, job: &str) -> Self {
+        Self {
+            invocation: Invocation {
+                kind: kind.to_owned(),
+                key,
+                function: job.to_owned(),
+                ..Invocation::default()
+            },
+            timeout: None,
+            is_detached: false,
+            only_watches: true,
+        }
+    }
 }
 
 /// Where the program calls a step or a wait.

@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use super::{Steps, text};
 use crate::format::causes::{Work, WorkItem};
 use crate::format::record::RecordKey;
+use crate::format::runs::Run;
 use crate::format::steps::{HANDLER, RESUMED, SEED, UNMARKED, kept_map_of, map_of, step_row};
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
@@ -36,16 +37,17 @@ impl IdPrefix {
     }
 }
 
-/// The seed of a job that has stored none yet.
-fn seed_of(id: JobId) -> Bytes {
-    format!("{:016x}", id.0).into()
+/// The seed of a job that has stored none yet. A run has its own, because its id changes while it queues for a limit.
+pub(crate) fn seed_of(id: JobId, run: Option<&Run>) -> Bytes {
+    let run = run.filter(|_| !mutated(Mutant::RestoredChildGetsNewSeed));
+    format!("{:016x}", run.map_or(id.0, |run| run.seed)).into()
 }
 
 /// Rule W24: the cause of the calls outside steps. The handler of a failure has another after each resumption, which `resumed` counts.
 pub(crate) fn cause_of_job(
     entity: &RecordKey,
     job: &str,
-    id: JobId,
+    first_seed: Bytes,
     seed: Option<Bytes>,
     resumed: Option<u32>,
     is_upgraded: bool,
@@ -53,7 +55,7 @@ pub(crate) fn cause_of_job(
     let seed = seed.filter(|_| !mutated(Mutant::ReplayedCallRepeats));
     let item = WorkItem::Step {
         job: job.to_owned(),
-        seed: seed.unwrap_or_else(|| seed_of(id)).into(),
+        seed: seed.unwrap_or(first_seed).into(),
         step: None,
     };
     let entity = entity.clone();
@@ -61,6 +63,10 @@ pub(crate) fn cause_of_job(
 }
 
 impl Attempt {
+    fn first_seed(&self) -> Bytes {
+        seed_of(self.id, self.run.as_ref())
+    }
+
     /// The cause of a call that names no step. There is none while a try runs, because the call may come from its action.
     ///
     /// Fails if the call is new, and the attempt has yet to reach its position (rule W32).
@@ -84,7 +90,7 @@ impl Attempt {
         let seed = lock(&self.stored).seed.clone();
         let item = WorkItem::Step {
             job: self.name.clone(),
-            seed: seed.unwrap_or_else(|| seed_of(self.id)).into(),
+            seed: seed.unwrap_or_else(|| self.first_seed()).into(),
             step: name.map(str::to_owned),
         };
         let is_upgraded = self
@@ -114,8 +120,10 @@ impl Reader<'_> {
             }
         }
         // A job that has only made calls outside steps stores its seed when it loses its first id.
-        let id = self.head.jobs.get(job);
-        Ok(step.is_none() && id.is_some_and(|id| seed_of(*id) == seed))
+        let Some(id) = self.head.jobs.get(job).filter(|_| step.is_none()) else {
+            return Ok(false);
+        };
+        Ok(seed_of(*id, self.run(job).await?.as_ref()) == seed)
     }
 }
 
@@ -158,7 +166,7 @@ impl Steps<'_> {
     /// Rule W24: stores the seed if calls depend on it. Call it before the job gets a new id.
     pub(super) async fn keep_cause(&mut self, attempt: &Attempt) -> Result<(), Error> {
         if attempt.has_unstored_cause() && self.get(&attempt.name, SEED).await?.is_none() {
-            self.put(&attempt.name, SEED, text(seed_of(attempt.id)))?;
+            self.put(&attempt.name, SEED, text(attempt.first_seed()))?;
         }
         Ok(())
     }
@@ -171,7 +179,7 @@ impl Steps<'_> {
         if let Some(seed) = self.get(&attempt.name, SEED).await? {
             return Ok(lock(&attempt.stored).seed.insert(seed.data).clone());
         }
-        let seed = text(seed_of(attempt.id));
+        let seed = text(attempt.first_seed());
         self.put(&attempt.name, SEED, seed.clone())?;
         Ok(seed.data)
     }

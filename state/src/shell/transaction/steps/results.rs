@@ -42,6 +42,9 @@ impl Steps<'_> {
         limit: Option<&Limit>,
     ) -> Result<InTurn<Step<State>>, Error> {
         let caller = origin.caller;
+        // Without a watch, such a step asks for the outcome at the intervals of its policy (rule W36).
+        let may_watch = || caller == Caller::Job && self.writer.records.gateway.is_upgraded();
+        let child = origin.child.filter(|it| !it.only_watches || may_watch());
         self.apply_queued().await?;
         let has_lost = |race| attempt.read(|state| state.has_lost(race, name));
         if origin.race.is_some_and(has_lost) && !mutated(Mutant::LoserKeepsPlace) {
@@ -55,7 +58,7 @@ impl Steps<'_> {
         }
         if !attempt.update(|state| state.call_step(name, origin.receiver())) {
             // The attempt may end while a child runs again, and the next one must come to the same call.
-            let retried = origin.child.is_none().then_some(name);
+            let retried = child.is_none().then_some(name);
             self.store_notes(attempt, retried).await?;
         }
         self.store_deadline_once(attempt).await?;
@@ -80,7 +83,7 @@ impl Steps<'_> {
             attempt.update(|state| state.defer_step(name, backoff));
             return Ok((Step::Pending, None));
         }
-        if let Some(child) = origin.child {
+        if let Some(child) = child {
             self.check_child(attempt, name, child, caller)?;
         }
         match limit {
@@ -108,7 +111,7 @@ impl Steps<'_> {
             seed = encode(&(seed, attempt.number));
         }
         let id = self.id_of_step(attempt, seed, name).await?;
-        if let Some(child) = origin.child
+        if let Some(child) = child
             && !Box::pin(self.await_child(attempt, (name, &id), child)).await?
         {
             attempt.update(|state| state.await_child(name));

@@ -1,4 +1,4 @@
-//! Carries out the messages that owners send for runs and children (rules W34 and W35).
+//! Carries out the messages that owners send for runs and children (rules W34 to W36).
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::children::DueChild;
 use super::runs::{CANCELLED, PLACES_PER_DEPTH};
 use super::{Steps, text};
 use crate::engine::jobs::lifecycle::Phase;
-use crate::format::runs::{Message, Run, queued_row, run_row};
+use crate::format::runs::{Message, Run, queued_row, run_row, watcher_row};
 use crate::types::error::Error;
 use crate::types::limits::{MAX_JOBS, MAX_RUNS, RUN_OUTCOME_RETENTION};
 
@@ -29,10 +29,14 @@ impl Steps<'_> {
             Message::Abort { job, token, reason } => self.abort_child(&job, token, reason).await?,
             Message::Check { job, token, parent } => {
                 let run = self.view().run(&job).await?;
-                if run.is_none_or(|run| run.token != token) {
+                if run.is_none_or(|run| run.token != token)
+                    && !self.is_watching(&job, token).await?
+                {
                     self.send_end(parent, token, Err(MISSING.to_owned()))?;
                 }
             }
+            Message::Watch { job, token, parent } => self.add_watcher(&job, token, parent)?,
+            Message::WakeWatchers { job } => self.wake_watchers(&job).await?,
             Message::Sweep(sweep) => self.sweep(sweep).await?,
             Message::Forget {
                 job,
@@ -87,7 +91,11 @@ impl Steps<'_> {
     async fn abort_child(&mut self, job: &str, token: u64, reason: String) -> Result<(), Error> {
         let run = self.view().run(job).await?;
         let Some(mut run) = run.filter(|run| run.token == token && run.parent.is_some()) else {
-            return Ok(());
+            // The token may be that of a watcher, which does not abort the job.
+            return self
+                .release_watchers(&watcher_row(job, token))
+                .await
+                .map(drop);
         };
         if let Some(since_ms) = run.queued_ms {
             self.put_shared(queued_row(job, run.depth, since_ms), None)?;

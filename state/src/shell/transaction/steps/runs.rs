@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{Steps, text};
@@ -12,6 +11,7 @@ use crate::format::runs::{
     Message, Parent, QUEUED, RUN_MESSAGE, Run, RunOutcome, function_of, run_row,
 };
 use crate::format::steps::{SHARED_MAP, failure_row, result_row};
+use crate::format::trace::TraceContext;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::transaction::access::Reader;
 use crate::shell::transaction::attempt::Attempt;
@@ -111,6 +111,8 @@ impl Steps<'_> {
             ));
         }
         run.token = self.writer.records.node.new_id();
+        run.seed = run.token;
+        run.trace = self.writer.encode_trace(&TraceContext::decode(&run.trace));
         self.begin_run(job, &run)
     }
 
@@ -196,7 +198,7 @@ impl Steps<'_> {
         if let Err(reason) = outcome {
             self.put_shared(failure_row(job), Some(text(reason)))?;
         }
-        run.argument = Bytes::new();
+        (run.argument, run.trace) = Default::default();
         self.put_run(job, &run)?;
         let (job, work) = (job.to_owned(), run.request.and_then(|it| it.work));
         self.send_to_self(&Message::Forget { job, token, work }, RUN_OUTCOME_RETENTION)
