@@ -19,7 +19,7 @@ use crate::failure::Failure;
 pub(super) enum State {
     /// It runs, or is about to, and has not failed
     Running,
-    /// It waits for a signal, an event, a time or a limit
+    /// It waits for a signal, an event, a time, a limit or a child
     Waiting,
     /// It has failed, and is retried
     Failing,
@@ -133,7 +133,7 @@ impl Listed {
         Group {
             state: self.state,
             kind: self.kind.clone(),
-            job: self.job.clone(),
+            job: plain_name(&self.job).to_owned(),
             step: self.step.clone().or(queued_step),
             signal: self.signal.clone(),
             sleep: self.sleep.clone(),
@@ -217,6 +217,24 @@ impl Filter {
             let all = all.chain(unread.into_iter().map(Details::Unread));
             Ok(all.map(Job::from).collect())
         }))
+    }
+
+    /// The job of one entity that `--job` names. The name of a function stands for its only run.
+    pub(super) async fn full_name(
+        &self,
+        entities: &EntityClient,
+        (kind, key, name): (&str, &str, &str),
+    ) -> Result<String, Failure> {
+        let jobs = self.select_of(entities, kind, key);
+        let names = jobs.map_ok(|job| Listed::from(&job).job).try_collect();
+        let mut names: BTreeSet<String> = names.await.map_err(Failure::error)?;
+        match names.len() {
+            _ if names.contains(name) => Ok(name.to_owned()),
+            0 | 1 => Ok(names.pop_first().unwrap_or_else(|| name.to_owned())),
+            count => Err(Failure::error(format!(
+                "the entity has {count} runs of {name:?}; give --job the id of one, which `funk state jobs` shows"
+            ))),
+        }
     }
 
     /// Prints the jobs of one entity that match.

@@ -134,8 +134,10 @@ impl Item for Job {
                 let step = job.step.as_ref();
                 let step = step.map_or_else(String::new, |step| format!(" in the step {step:?}"));
                 let seconds = seconds_since(job.failed_ms);
+                let parent = job.parent.as_deref().map(describe_related);
+                let parent = parent.map_or_else(String::new, |it| format!("is a child of {it}, "));
                 format!(
-                    "has failed for good{step} ({seconds} s ago), and can be resumed: {}",
+                    "{parent}has failed for good{step} ({seconds} s ago), and can be resumed: {}",
                     job.failure
                 )
             }

@@ -19,6 +19,7 @@ mod limits;
 mod rejected;
 mod shards;
 mod temporary;
+mod timeline;
 mod top;
 mod usage;
 
@@ -47,6 +48,7 @@ Examples:
   funk state indexes                       the indexes, and how far each is built
   funk state timers                        the timers that fail, and why
   funk state jobs                          where each job is, and why it fails; see retry and cancel
+  funk state timeline order 17             what its jobs have done, also finished ones; the nodes need --feed
   funk state limits                        what runs and waits under each limit for steps
   funk state limits --set mail --concurrency 0
   funk state messages                      the messages that block an inbox; see retry and discard
@@ -177,6 +179,8 @@ enum Command {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Print what the jobs of one entity have done, also finished ones: argument, steps, errors, signals and result; the nodes need --feed
+    Timeline(timeline::TimelineArgs),
     /// Print the messages that block an inbox, with their position and last error
     Messages {
         /// Print all messages that wait for one entity instead, as lines of an export: the name of its kind
@@ -352,6 +356,11 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     {
         return backup::verify(file, *json);
     }
+    if let Command::Timeline(arguments) = &command
+        && let Some(url) = &arguments.archive
+    {
+        return arguments.print_from_archive(url).await;
+    }
     if let Command::Discard {
         rejected: Some(id),
         all,
@@ -386,6 +395,7 @@ pub(crate) async fn run(StateArgs { command }: StateArgs) -> Result<u8, Failure>
     | Command::DropIndex { connection, .. }
     | Command::Changes(changes::ChangesArgs { connection, .. })
     | Command::Feed(changes::FeedArgs { connection, .. })
+    | Command::Timeline(timeline::TimelineArgs { connection, .. })
     | Command::Export { connection, .. }
     | Command::Import { connection, .. }) = &command
     else {
@@ -438,6 +448,7 @@ async fn execute(
         } => indexes::print_skipped(entities, *json).await,
         Command::Indexes { json, .. } => indexes::print(entities, shards, *json).await,
         Command::Changes(arguments) => arguments.print(entities, shards).await,
+        Command::Timeline(arguments) => arguments.print_from_feed(entities).await,
         Command::Feed(arguments) => arguments.run(entities).await,
         Command::DropIndex { kind, name, .. } => {
             indexes::remove(entities, kind, name.as_deref()).await
@@ -542,10 +553,13 @@ async fn execute(
             filter,
             ..
         } => match &filter.job {
-            Some(job) => failing::job_repaired(
-                entities.retry_job(kind, key.clone(), job).await,
-                "the job is retried now",
-            ),
+            Some(job) => {
+                let job = filter.full_name(entities, (kind, key, job)).await?;
+                failing::job_repaired(
+                    entities.retry_job(kind, key.clone(), &job).await,
+                    "the job is retried now",
+                )
+            }
             None => failing::repaired(
                 entities.retry_message(kind, key.clone()).await,
                 "the message is retried now",
@@ -554,20 +568,23 @@ async fn execute(
         Command::Cancel {
             kind: Some(kind),
             key: Some(key),
-            filter: Filter { job: Some(job), .. },
+            filter: filter @ Filter { job: Some(job), .. },
             discard,
             ..
-        } => match discard {
-            false => failing::job_aborted(
-                entities
-                    .abort_job(kind, key.clone(), job, job_repairs::ABORT_REASON)
-                    .await,
-            ),
-            true => failing::job_repaired(
-                entities.cancel_job(kind, key.clone(), job).await,
-                "the job was discarded",
-            ),
-        },
+        } => {
+            let job = &filter.full_name(entities, (kind, key, job)).await?;
+            match discard {
+                false => failing::job_aborted(
+                    entities
+                        .abort_job(kind, key.clone(), job, job_repairs::ABORT_REASON)
+                        .await,
+                ),
+                true => failing::job_repaired(
+                    entities.cancel_job(kind, key.clone(), job).await,
+                    "the job was discarded",
+                ),
+            }
+        }
         Command::Retry { filter, bulk, .. } | Command::Cancel { filter, bulk, .. } => {
             bulk.run(all, filter, repair).await
         }

@@ -6,8 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::export::Exported;
-use super::jobs::{KEPT_REVISION, UNREAD_REVISION};
+use super::jobs::{KEPT_REVISION, RelatedJob, UNREAD_REVISION};
 use super::parts::{Address, line};
+use super::views::Reader;
 use crate::api::client::EntityClient;
 use crate::format::index::SHARD;
 use crate::format::job_notes::{Kept, Left, List, Listed};
@@ -32,6 +33,9 @@ pub struct FailedJob {
     pub failed_ms: u64,
     /// Names this failure, so that a repair cannot affect a later one.
     pub revision: String,
+    /// The job whose child it is. Only the listing of one entity has this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Box<RelatedJob>>,
     #[serde(skip)]
     key: Bytes,
 }
@@ -62,6 +66,7 @@ impl FailedJob {
             failure: kept.reason,
             failed_ms: kept.failed_ms,
             revision: format!("{KEPT_REVISION}{}", kept.failed_ms),
+            parent: None,
             key: entity.routing_key().unwrap_or_default(),
         }
     }
@@ -114,13 +119,11 @@ impl EntityClient {
         key: impl Into<Bytes>,
     ) -> Result<(Vec<FailedJob>, Vec<UnreadSignals>), Error> {
         let key = key.into();
-        let entity = &RecordKey::checked(kind, &key)?;
+        let reader = Reader::new(self, kind, &key)?;
         let head = self.content(kind, &key).await?.head().clone();
-        let (kept, left) = (head.kept.into_iter(), head.left.into_iter());
-        Ok((
-            Vec::from_iter(kept.map(|(job, kept)| FailedJob::new(entity, job, kept))),
-            Vec::from_iter(left.map(|(job, left)| UnreadSignals::new(entity, job, left))),
-        ))
+        let kept = reader.kept_jobs(&head).await?;
+        let unread = |(job, left)| UnreadSignals::new(&reader.entity, job, left);
+        Ok((kept, head.left.into_iter().map(unread).collect()))
     }
 
     /// Resumes a job that was listed. Returns `false` if it has been resumed or discarded since, even if it has failed again.

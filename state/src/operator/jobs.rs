@@ -70,7 +70,7 @@ pub struct RelatedJob {
 }
 
 impl RelatedJob {
-    fn new((entity, job): (RecordKey, String)) -> Self {
+    pub(super) fn new((entity, job): (RecordKey, String)) -> Self {
         let entity = line(&entity, None);
         Self { entity, job }
     }

@@ -11,6 +11,7 @@ mod keys;
 pub(crate) mod limits;
 pub(crate) mod operations;
 pub(crate) mod parts;
+mod past_jobs;
 mod reads;
 pub(crate) mod rejected;
 pub(crate) mod repeats;

@@ -129,7 +129,7 @@ impl ExportedRow {
         Self {
             message: stored.as_ref().ok().map(|stored| stored.name.clone()),
             due: RecordKey(key.clone()).delayed_until_ms(),
-            ..Self::new(id.as_bytes(), stored.map(|stored| stored.body))
+            ..Self::new(id.as_bytes(), stored.map(|stored| stored.body.exportable()))
         }
     }
 

@@ -55,6 +55,23 @@ pub(crate) enum FeedCall {
         key: Bytes,
         from: Option<Backwards>,
     },
+    /// Responds with the [`JobCommits`] of an entity in the stretch before this offset.
+    JobCommits {
+        kind: String,
+        key: Bytes,
+        before: u64,
+    },
+}
+
+/// What a stretch of the feed has about the jobs of one entity.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JobCommits {
+    /// The time of each, and its [rows](crate::format::feed::jobs::rows_of_jobs). Oldest first.
+    pub(crate) commits: Vec<(u64, Vec<Change>)>,
+    /// The time of the oldest record that was read.
+    pub(crate) since_ms: Option<u64>,
+    /// Where the stretch begins, unless the feed begins there.
+    pub(crate) before: Option<u64>,
 }
 
 /// Where a read towards the feed's start continues.

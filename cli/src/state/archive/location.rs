@@ -16,7 +16,7 @@ enum Location {
 }
 
 /// The argument parser must not check the URL, because its errors would repeat a password.
-pub(super) fn open(url: &str) -> Result<Archive, Failure> {
+pub(in crate::state) fn open(url: &str) -> Result<Archive, Failure> {
     let archive = Location::parse(url)
         .map_err(Failure::bad_arguments)?
         .open()?;
@@ -24,7 +24,7 @@ pub(super) fn open(url: &str) -> Result<Archive, Failure> {
 }
 
 /// The library does not know the URL, so the commands in its errors have a placeholder.
-pub(super) fn name_in(mut failure: Failure, url: &str) -> Failure {
+pub(in crate::state) fn name_in(mut failure: Failure, url: &str) -> Failure {
     for words in [
         &["state", "archive"][..],
         &["state", "restore", "--archive"],

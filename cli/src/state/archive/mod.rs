@@ -2,7 +2,7 @@
 
 pub(super) mod history;
 mod keys;
-mod location;
+pub(super) mod location;
 mod owner;
 mod put_back;
 mod repeats;

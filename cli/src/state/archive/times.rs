@@ -27,7 +27,7 @@ pub(super) fn at(text: &str) -> Result<At, String> {
     }
 }
 
-pub(super) fn time_ms(text: &str) -> Result<u64, String> {
+pub(in crate::state) fn time_ms(text: &str) -> Result<u64, String> {
     let time = parse(text.trim(), Timestamp::now())?;
     u64::try_from(time.as_millisecond()).map_err(|_| "it is before 1970".to_owned())
 }

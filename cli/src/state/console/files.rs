@@ -30,6 +30,7 @@ pub(super) fn routes() -> Router {
         "widgets.js",
         "views/entities.js",
         "views/entity.js",
+        "views/finished.js",
         "views/history.js",
         "views/jobs.js",
         "views/limits.js",

@@ -117,6 +117,7 @@ fn routes(session: Arc<Session>) -> Router {
         .route("/api/timers", get(lists::timers))
         .route("/api/entity", get(entity::summary))
         .route("/api/entity/job", get(entity::timeline))
+        .route("/api/entity/finished", get(entity::finished))
         .route("/api/entity/map", get(entity::map))
         .route("/api/entity/log", get(entity::log))
         .route("/api/entity/messages", get(entity::messages))

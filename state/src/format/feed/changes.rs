@@ -10,14 +10,12 @@ use crate::format::head::{Collection, Head};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed};
 use crate::format::record::{self, Content, RecordKey, State};
+use crate::format::trace::TRACES;
 use crate::format::{rejected, steps};
 use crate::types::error::Error;
 use crate::types::feed::position::{Position, Progress};
 use crate::types::feed::{Change, Event, Value};
 use crate::types::ids::CollectionId;
-
-/// The map in which the proxy keeps the trace context of each job (`proxy/src/state/trace.rs`).
-pub(crate) const TRACES: &str = "funk.traces";
 
 const _: () = assert!(KeyType::Garbage as u8 == crate::store::batch::GARBAGE);
 

@@ -4,6 +4,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod control;
+pub(crate) mod jobs;
 #[cfg(test)]
 mod tests;
 

@@ -259,21 +259,15 @@ impl Archive {
             }
             flow
         };
-        for chain in &chains.all {
-            let from_ms = chain.window.from_ms.max(*times_ms.start());
-            let until_ms = chain.window.until_ms.min(*times_ms.end());
-            if from_ms > until_ms {
-                continue;
-            }
+        for (chain, window) in chains.within(&times_ms) {
+            let Window {
+                from_ms, until_ms, ..
+            } = window;
             let mut moment = self.moment(chain, from_ms).await?;
             let mut tracker = Tracker::new(key.clone(), true);
             self.read_base(&moment, &mut tracker).await?;
             moment.time_ms = until_ms;
-            covered.push(Window {
-                from_ms,
-                until_ms,
-                ..chain.window
-            });
+            covered.push(window);
             let mut opening = Some(std::mem::replace(&mut cause, Cause::Gap));
             self.replay(&moment, &mut progress, |time_ms, rows| {
                 let mut flow = ControlFlow::Continue(());
@@ -290,14 +284,6 @@ impl Archive {
                 _ = show(tracker.version(from_ms, cause));
             }
         }
-        let is_cut = chains
-            .all
-            .last()
-            .is_some_and(|last| last.window.until_ms < *times_ms.end());
-        match &chains.damage {
-            _ if covered.is_empty() => Err(chains.lacks(*times_ms.start())),
-            Some(damage) if is_cut => Err(ArchiveError::Damaged(damage.clone())),
-            _ => Ok(covered),
-        }
+        chains.check_covered(covered, &times_ms)
     }
 }

@@ -18,6 +18,7 @@ mod bucket;
 mod clock;
 mod entity;
 pub(crate) mod format;
+mod jobs;
 mod merge;
 mod objects;
 mod owner;

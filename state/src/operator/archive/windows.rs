@@ -1,7 +1,7 @@
 //! Which times an archive has, and the commits that lead to one of them: rules A2, A4 and A8.
 
 use std::fmt;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use funk::ids::ClusterId;
 use futures_util::StreamExt;
@@ -144,6 +144,36 @@ pub(super) struct Chains {
 }
 
 impl Chains {
+    /// The chains that have some of these times, each with that part of its window.
+    pub(super) fn within(
+        &self,
+        times_ms: &RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (&Chain, Window)> {
+        self.all.iter().filter_map(|chain| {
+            let window = Window {
+                from_ms: chain.window.from_ms.max(*times_ms.start()),
+                until_ms: chain.window.until_ms.min(*times_ms.end()),
+                ..chain.window
+            };
+            (window.from_ms <= window.until_ms).then_some((chain, window))
+        })
+    }
+
+    /// Fails if none of these times was `covered`, or a damaged object has cut them short.
+    pub(super) fn check_covered(
+        &self,
+        covered: Vec<Window>,
+        times_ms: &RangeInclusive<u64>,
+    ) -> Result<Vec<Window>> {
+        let last = self.all.last();
+        let is_cut = last.is_some_and(|last| last.window.until_ms < *times_ms.end());
+        match &self.damage {
+            _ if covered.is_empty() => Err(self.lacks(*times_ms.start())),
+            Some(damage) if is_cut => Err(ArchiveError::Damaged(damage.clone())),
+            _ => Ok(covered),
+        }
+    }
+
     pub(super) fn lacks(&self, time_ms: u64) -> ArchiveError {
         let is_after = |chain: &Chain| chain.window.from_ms <= time_ms;
         let is_after_last = self.all.last().is_none_or(is_after);

@@ -20,6 +20,7 @@ use crate::format::key_type::KeyType;
 use crate::format::keys::{last_number, prefixed};
 use crate::format::record::{Content, Record, RecordKey, State};
 use crate::format::rejected::{MAP, type_of};
+use crate::format::runs::RUN_MESSAGE;
 use crate::format::steps::{SHARED_MAP, failure_row, result_row};
 use crate::operator::export::Exported;
 use crate::operator::job_notes::{FailedJob, UnreadSignals};
@@ -183,7 +184,7 @@ pub async fn summary(
         terms: own.terms.iter().map(|term| Shown::of_term(term)).collect(),
         failure: own.failure.clone(),
     });
-    let kept = (head.kept.clone().into_iter()).map(|(job, kept)| FailedJob::new(entity, job, kept));
+    let kept_jobs = reader.kept_jobs(head).await?;
     let left = head.left.clone().into_iter();
     let shown = |state: &State| Shown::new(state.version, &state.data, MAX_VALUE_BYTES);
     Ok(Summary {
@@ -196,7 +197,7 @@ pub async fn summary(
         inbox: inbox.and_then(|(key, inbox)| Inbox::of(&key, &inbox)),
         has_rejected: head.maps.contains_key(MAP),
         present_jobs,
-        kept_jobs: kept.collect(),
+        kept_jobs,
         unread_jobs: Vec::from_iter(left.map(|(job, left)| UnreadSignals::new(entity, job, left))),
         outcomes,
     })
@@ -313,7 +314,9 @@ pub async fn messages(
         page.next = arrived.next;
     }
     let page = page.limited(ROWS_PER_PAGE);
-    Ok(page.filter_map(|row| Some(Message::of(row))))
+    // Runs send themselves reminders, which stay for up to a day.
+    let is_shown = |it: &Message| it.name != RUN_MESSAGE || it.delayed_until_ms.is_none();
+    Ok(page.filter_map(|row| Some(Message::of(row)).filter(is_shown)))
 }
 
 #[derive(Debug, Serialize)]

@@ -10,6 +10,7 @@ mod reader;
 mod timeline;
 mod value;
 
+pub use super::past_jobs::{Happening, JobEvent, PastJob, PastJobs, past_jobs};
 pub use entity::{Collection, Item, Message, Rejected, Summary};
 pub use entity::{entries, items, messages, rejected, summary};
 pub use history::{Change, History, history};
@@ -18,5 +19,6 @@ pub use lists::{
     reported_rejecting, unread_jobs,
 };
 pub use page::Page;
+pub(super) use reader::Reader;
 pub use timeline::{Timeline, timeline};
 pub use value::Shown;

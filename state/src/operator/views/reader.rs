@@ -6,21 +6,29 @@ use super::page::{Page, scan};
 use crate::api::client::EntityClient;
 use crate::engine::rows::Row;
 use crate::format::feed::changes::content_of;
-use crate::format::head::Collection;
+use crate::format::head::{Collection, Head};
 use crate::format::key_type::KeyType;
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, prefixed, successor};
-use crate::format::record::{Content, Record, RecordKey};
+use crate::format::record::{Content, Record, RecordKey, State};
+use crate::format::runs::{Run, function_of, run_row};
+use crate::format::steps::SHARED_MAP;
+use crate::operator::job_notes::FailedJob;
+use crate::operator::jobs::RelatedJob;
 use crate::operator::parts::Address;
 use crate::types::error::Error;
 
-pub(super) struct Reader<'a> {
+pub(in crate::operator) struct Reader<'a> {
     pub(super) client: &'a EntityClient,
     pub(super) address: Address,
-    pub(super) entity: RecordKey,
+    pub(in crate::operator) entity: RecordKey,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(client: &'a EntityClient, kind: &str, key: &Bytes) -> Result<Self, Error> {
+    pub(in crate::operator) fn new(
+        client: &'a EntityClient,
+        kind: &str,
+        key: &Bytes,
+    ) -> Result<Self, Error> {
         Ok(Self {
             client,
             address: Address::Key(key.clone()),
@@ -64,6 +72,25 @@ impl<'a> Reader<'a> {
         };
         let range = prefixed(Owner::of(&self.entity).row(map.id, prefix.as_bytes()));
         scan(self.client, &self.address, range, cursor).await
+    }
+
+    /// Those that are children have their parents.
+    pub(in crate::operator) async fn kept_jobs(
+        &self,
+        head: &Head,
+    ) -> Result<Vec<FailedJob>, Error> {
+        let mut jobs = Vec::new();
+        for (name, kept) in &head.kept {
+            let mut job = FailedJob::new(&self.entity, name.clone(), kept.clone());
+            let shared = function_of(name).and(head.maps.get(SHARED_MAP));
+            let rows = self.rows(shared, &run_row(name), "").await?.items;
+            let row = rows.first().and_then(|(_, row)| State::of_row(row).ok());
+            let run = row.and_then(|row| postcard::from_bytes::<Run>(&row.data).ok());
+            job.parent = (run.and_then(|run| run.parent))
+                .map(|parent| Box::new(RelatedJob::new((parent.entity, parent.job))));
+            jobs.push(job);
+        }
+        Ok(jobs)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::engine::rows::Row;
 use crate::format::record::State;
 use crate::format::steps::{
     Begun, Deadline, FAILURE, RESUMED, RETRY, SHARED_MAP, Source, StoredError, VERSION,
-    kept_map_of, map_of, parse_unread, successor_row, unread_rows, wait_row,
+    failed_step, kept_map_of, map_of, parse_unread, successor_row, unread_rows, wait_row,
 };
 use crate::types::error::Error;
 use crate::types::retry::RetryPolicy;
@@ -72,11 +72,6 @@ struct Wait {
 
 fn parse<T: DeserializeOwned>(row: &Bytes) -> Option<T> {
     serde_json::from_slice(&State::of_row(row).ok()?.data).ok()
-}
-
-/// The step in the item `LENGTH/NAME/NUMBER` of an error.
-fn failed_step(item: &str) -> Option<&str> {
-    Some(item.split_once('/')?.1.rsplit_once('/')?.0)
 }
 
 impl Timeline {

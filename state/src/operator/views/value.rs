@@ -74,17 +74,18 @@ impl Shown {
         }
     }
 
-    pub(super) fn of_row(row: &Bytes) -> Self {
-        State::of_row(row).map_or_else(Self::unreadable, |state| {
-            Self::new(state.version, &state.data, MAX_ROW_BYTES)
-        })
+    pub(in crate::operator) fn of_state(state: &State) -> Self {
+        Self::new(state.version, &state.data, MAX_ROW_BYTES)
     }
 
-    /// Leaves out the trace context that the proxy puts before a message.
+    pub(super) fn of_row(row: &Bytes) -> Self {
+        State::of_row(row).map_or_else(Self::unreadable, |state| Self::of_state(&state))
+    }
+
+    /// Leaves out the trace context that is stored before a message.
     pub(super) fn of_message(body: Result<State, Error>) -> Self {
-        body.map_or_else(Self::unreadable, |State { version, data }| {
-            let own = split_line(&data, b"funk:trace ").map_or(&data[..], |(_, rest)| rest);
-            Self::new(version, own, MAX_ROW_BYTES)
+        body.map_or_else(Self::unreadable, |body| {
+            Self::of_state(&body.split_trace("").1)
         })
     }
 

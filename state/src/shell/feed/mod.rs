@@ -166,6 +166,9 @@ impl Feed {
                 FeedCall::Recent { kind, key, from } => {
                     respond(self.recent(&kind, &key, from).await)
                 }
+                FeedCall::JobCommits { kind, key, before } => {
+                    respond(self.job_commits(&kind, &key, before).await)
+                }
             }
         };
         tokio::select! {

@@ -16,6 +16,7 @@ mod limits;
 mod messages;
 mod operators;
 mod order;
+mod past_jobs;
 mod positions;
 mod processes;
 mod reads;

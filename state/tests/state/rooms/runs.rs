@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use funk_state::backup::IfNotEmpty;
 use funk_state::limits::{MAX_RUN_VALUE_BYTES, MAX_RUNS};
 use funk_state::{
     BoxError, EntityClient, ErrorKind, GiveUp, Job, JobFunction, JobStatus, RetryPolicy, RunError,
@@ -9,7 +10,7 @@ use funk_state::{
 use futures_util::TryStreamExt;
 use futures_util::future::{join, join_all, try_join_all};
 
-use super::steps::{EFFECTS, effect, effects};
+use super::steps::{EFFECTS, effect, effects, outside};
 use super::*;
 use crate::counter::sleep;
 
@@ -592,6 +593,37 @@ fn needing_value(own: Node) -> Node {
 }
 
 #[test]
+fn w35_a_child_that_a_restored_parent_starts_again_has_the_same_ids() {
+    const PARENT: JobFunction<(), ()> = JobFunction::new("room", "parent");
+    const CHILD: JobFunction<(), ()> = JobFunction::new("room", "child");
+    async fn parent(job: Job<Room>, (): ()) -> Result<(), BoxError> {
+        job.step("first", async |_| Ok::<_, BoxError>(())).await?;
+        job.sleep("pause", Duration::from_secs(60)).await?;
+        // The child gives up, so each call starts it anew.
+        for _ in 0..2 {
+            _ = job.run("child", CHILD, "b", &()).await;
+        }
+        Ok(())
+    }
+    async fn child(job: Job<Room>, (): ()) -> Result<(), BoxError> {
+        job.step("send", async |id| outside(id, ()).await).await?;
+        Err(GiveUp::new("no stock").into())
+    }
+    simulate(async {
+        let kind = || kind().function(PARENT, parent).function(CHILD, child);
+        let world = World::with(move || Entities::builder().kind(kind())).await;
+        world.client.run(PARENT, "a", &()).start().await.unwrap();
+        world.until_asleep("a", 1).await;
+        let backup = world.back_up().await;
+        sleep(60_000).await;
+        effects(2).await;
+        world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
+        let ids = effects(3).await;
+        assert!(ids[0] == ids[2] && ids[0] != ids[1], "{ids:?}");
+    });
+}
+
+#[test]
 fn w35_a_kept_child_keeps_its_parent_waiting_and_its_retry_starts_only_the_aborted_children_again()
 {
     on_both_stores(async |world| {
@@ -601,6 +633,8 @@ fn w35_a_kept_child_keeps_its_parent_waiting_and_its_retry_starts_only_the_abort
         sleep(100_000).await;
         let child = world.jobs_in("a").await.remove(0).children.remove(0).job;
         assert!(world.jobs_in("b").await.is_empty());
+        let (kept, _) = world.client.ended_jobs_of("room", "b").await.unwrap();
+        assert_eq!(kept[0].parent.as_ref().unwrap().job, id);
         world.change("b", async |mut room| room.value = 1).await;
         assert!(world.client.retry_job("room", "b", &child).await.unwrap());
         assert_eq!(world.result("a", &id).await.unwrap(), 10);

@@ -11,7 +11,7 @@ export const STATES = {
   failing: ['warn', 'Failing', 'It has failed, and is retried by itself.'],
   compensating: ['warn', 'Compensating', "It has failed for good, and the program's handler of that failure has not ended."],
   unread: ['warn', 'Unread signals', 'It has ended without reading signals or events that it had accepted.'],
-  waiting: ['calm', 'Waiting', 'It waits for a signal, an event, a time or a limit.'],
+  waiting: ['calm', 'Waiting', 'It waits for a signal, an event, a time, a limit or a child.'],
   running: ['good', 'Running', 'It runs, or is about to.'],
 };
 

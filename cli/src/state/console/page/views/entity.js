@@ -10,6 +10,7 @@ import { pager } from '../pages.js';
 import { href } from '../routes.js';
 import { read } from '../sources.js';
 import { badge, commandLine, errorText, loaded, name, nothing, section, table, value, when } from '../widgets.js';
+import { finished } from './finished.js';
 import { history, readHistory } from './history.js';
 import { inboxButtons, inboxFailure, message } from './messages.js';
 import { timeline } from './timeline.js';
@@ -122,6 +123,6 @@ export function entity(parameters) {
   const [kind, key] = [oneLine(subject.kind ?? ''), keyText(subject)];
   const changes = readHistory(subject);
   const heading = [h('a', { href: href('entities', { kind: subject.kind }) }, kind), ' ', h('span.key', key)];
-  const content = [loaded(read('api/entity', subject), (summary) => holdings(summary, parameters, changes.data)), history(subject, changes)];
+  const content = [loaded(read('api/entity', subject), (summary) => holdings(summary, parameters, changes.data)), finished(parameters), history(subject, changes)];
   return { title: `${kind} ${shorten(key, 80)}`, heading, content };
 }

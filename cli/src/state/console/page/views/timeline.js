@@ -16,7 +16,7 @@ const MARKS = { good: '✓', bad: '✕', warn: '!', now: '●', calm: '–' };
 
 const tries = (number) => count(number, 'try', 'tries');
 
-function item({ tone, noun, label, status, details, timeMs, isOpen }) {
+export function item({ tone, noun, label, status, details, timeMs, isOpen }) {
   const head = h('div.head', h('p', `${noun} `, label !== undefined && name(label), ' ', h('span.status', status)), timeMs && h('time', isOpen && tone !== 'bad' && 'since ', time(timeMs)));
   return h(`li.${tone}`, h('span.mark', { 'aria-hidden': 'true' }, MARKS[tone]), h('div', head, details));
 }
