@@ -1,4 +1,4 @@
-"""A mock mail provider that records its own concurrency and rate. The mail examples of all three languages call it, on PROVIDER_PORT or 9000.
+"""A mock mail provider that records its own concurrency and rate. The examples `mail` and `letters` of all three languages call it, on PROVIDER_PORT or 9000.
 
 POST /send/TENANT   responds with a receipt, after the delay
 PUT  /delay         sets that delay, in seconds
@@ -23,6 +23,7 @@ PERIOD = 5
 class Call:
     id: str
     tenant: str
+    text: str
     # By `time.monotonic`.
     began: float
     ended: float
@@ -37,7 +38,7 @@ class Provider:
         self._beginnings: list[float] = []
         self.peaks = {"concurrency": 0, "per_tenant": 0, "per_period": 0}
 
-    def send(self, id: str, tenant: str) -> str:
+    def send(self, id: str, tenant: str, text: str) -> str:
         with self._lock:
             self._running[tenant] += 1
             self._beginnings.append(began := time.monotonic())
@@ -47,14 +48,14 @@ class Provider:
         time.sleep(self.delay)
         with self._lock:
             self._running[tenant] -= 1
-            self.calls.append(Call(id, tenant, began, time.monotonic()))
+            self.calls.append(Call(id, tenant, text, began, time.monotonic()))
         return f"receipt-{id}"
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        self.read_body()
-        self.respond(provider.send(self.headers.get("idempotency-key", ""), self.path.removeprefix("/send/")))
+        text = self.read_body().decode(errors="replace")
+        self.respond(provider.send(self.headers.get("idempotency-key", ""), self.path.removeprefix("/send/"), text))
 
     def do_PUT(self) -> None:
         provider.delay = float(self.read_body())

@@ -6,20 +6,19 @@
 
 import itertools
 import json
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from functools import partial
 
 from ..arguments import absolute, add_parts, parser_of, require_program
-from ..client import accepts, request, retried
+from ..client import retried
 from ..commands import Variables, expect
-from ..processes import Processes, until
-from ..project import ROOT
+from ..processes import until
 from ..tools import locked
 from .calls import CONCURRENCY, COUNT, Call, expect_bounded, peak, use_of_concurrency, use_of_rate, without_repeated
+from .provider import Provider, running_provider
 from .targets import Target, embedded, proxied, python_example, typescript_example
 
 MIN_USE = 0.9
@@ -31,27 +30,6 @@ SLOW, QUICK = 2, 0.05
 
 Start = Callable[[Variables, bool], AbstractContextManager[Target]]
 numbers = itertools.count()
-
-
-class Provider:
-    def __init__(self, port: int) -> None:
-        self.port = port
-        self.variables = {"PROVIDER_PORT": str(port)}
-
-    def calls(self) -> list[Call]:
-        return [Call(**call) for call in json.loads(request(self.port, "/calls").text)]
-
-    def count_steps(self) -> int:
-        return len({call.id for call in self.calls()})
-
-
-@contextmanager
-def running_provider() -> Iterator[Provider]:
-    with Processes() as processes:
-        provider = Provider(processes.port())
-        processes.spawn("provider", [sys.executable, ROOT / "examples/python/mail/provider.py"], provider.variables)
-        processes.until("the provider", lambda: accepts(provider.port))
-        yield provider
 
 
 def submit(target: Target, number: int) -> None:
@@ -66,7 +44,7 @@ def await_receipt(target: Target, number: int) -> None:
 
 def deliver(target: Target, provider: Provider, count: int, delay: float) -> tuple[list[Call], float]:
     """Sends so many mails. Returns their calls, and when the last of them was queued."""
-    request(provider.port, "/delay", method="PUT", body=str(delay))
+    provider.set_delay(delay)
     mails, earlier, steps = list(itertools.islice(numbers, count)), len(provider.calls()), provider.count_steps()
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(partial(submit, target), mails))
@@ -109,8 +87,8 @@ def main() -> None:
     options = parser.parse_intermixed_args()
     require_program(parser, options.program)
     with locked(f"step-limits-{options.language}"):
-        example = None if options.language == "rust" else python_example() if options.language == "python" else typescript_example()
-        start: Start = partial(proxied, options.program, example) if example else partial(embedded, options.program)
+        example = None if options.language == "rust" else python_example("mail") if options.language == "python" else typescript_example("mail")
+        start: Start = partial(proxied, options.program, example) if example else partial(embedded, "funk", options.program)
         parts = {"backlog": backlog, "chaos": chaos}
         for name in options.parts:
             print(f"{options.language}: {parts[name](start)}", flush=True)

@@ -16,6 +16,7 @@ PERIOD = 5
 class Call:
     id: str
     tenant: str
+    text: str
     # By `time.monotonic`, which all processes share.
     began: float
     ended: float

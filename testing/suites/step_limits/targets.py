@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from urllib.parse import urlsplit
 
 from ..client import request
 from ..cluster import Cluster, crash
-from ..commands import Variables
+from ..commands import Argument, Variables
 from ..processes import Command, Processes
 from ..programs.workflows import Embedded
 from ..project import ROOT
@@ -40,18 +41,20 @@ class Target:
     ports: list[int]
     is_chaos_pending: Callable[[], bool]
     count_faults: Callable[[], int]
+    # Runs a command of `funk` on the cluster.
+    command: Callable[..., subprocess.CompletedProcess[str]]
 
 
-def python_example() -> Example:
-    program, *arguments = python.uvicorn("mail")
+def python_example(name: str) -> Example:
+    program, *arguments = python.uvicorn(name)
     return Example([python.install() / program, *arguments], ROOT / "examples/python/mail", python.IMPORT_VARIABLES)
 
 
-def typescript_example() -> Example:
+def typescript_example(name: str) -> Example:
     """The caller must keep other runs from replacing this copy."""
     copy = typescript.Copy(typescript.TOOLS / "step-limits")
     copy.build()
-    return Example(["node", "dist/mail.js"], typescript.build_examples(copy), {})
+    return Example(["node", f"dist/{name}.js"], typescript.build_examples(copy), {})
 
 
 class Dev(Processes):
@@ -65,7 +68,13 @@ class Dev(Processes):
         self.callback(process.stop)
         ready = self.until("funk dev", self._ready_event)
         self._console = urlsplit(ready["console"])
-        return Target([urlsplit(ready["url"]).port or 0], lambda: self.status()["rounds"] < 1, lambda: self.status()["faults"])
+        return Target([urlsplit(ready["url"]).port or 0], lambda: self.status()["rounds"] < 1, lambda: self.status()["faults"], self.command)
+
+    def command(self, *words: str) -> subprocess.CompletedProcess[str]:
+        status = self.status()
+        addresses = ",".join(node["connect"] for node in status["nodes"] if node.get("connect"))
+        command = [self.funk, *words, "--cluster", status["cluster"], "--connect", addresses]
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=self.timeout, check=False)
 
     def _ready_event(self) -> dict[str, str] | None:
         return next((json.loads(line) for line in self.log("dev").splitlines() if line.startswith("{") and '"event":"ready"' in line), None)
@@ -94,8 +103,9 @@ def _disturb(cluster: Cluster) -> None:
 
 
 @contextmanager
-def embedded(program: Path, variables: Variables, has_chaos: bool) -> Iterator[Target]:
+def embedded(funk: Argument, program: Path, variables: Variables, has_chaos: bool) -> Iterator[Target]:
     with ThreadPoolExecutor(1) as pool, Embedded.running(program, (), env={**SETTINGS, **variables}) as cluster:
+        cluster.operator = funk
         faults = pool.submit(_disturb if has_chaos else bool, cluster)
-        yield Target([node.port for node in cluster.nodes], lambda: not faults.done(), lambda: len(cluster.nodes) + 2)
+        yield Target([node.port for node in cluster.nodes], lambda: not faults.done(), lambda: len(cluster.nodes) + 2, cluster.attempt)
         faults.result()
