@@ -193,20 +193,20 @@ GATE = [
     gate(
         "python-model",
         "pinned and generated jobs in Python follow the model, through an outage and a deployment",
-        '.ci/tool jobs python "$funk" --count 5',
+        '.ci/tool jobs python "$funk" --count 5 --spans',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*PYTHON_SDK, JOB_MODEL), job="python",
     ),
     gate(
         "typescript-model",
         "the same in TypeScript",
-        '.ci/tool jobs typescript "$funk" --count 5',
+        '.ci/tool jobs typescript "$funk" --count 5 --spans',
         load=Load.CLOCK, after=("program",), uses=PROGRAM, paths=(*TYPESCRIPT_SDK, JOB_MODEL), tools=("node",), job="typescript",
     ),
     gate(
         "rust-model",
         "the same in Rust, in the simulator: through faults and a rollout, and through planned moves",
         """.ci/tool jobs rust "$examples/generated_jobs" --count 15
-        .ci/tool jobs rust "$examples/generated_jobs" --count 5 --moves""",
+        .ci/tool jobs rust "$examples/generated_jobs" --count 5 --moves --spans""",
         load=Load.PROCESSOR, after=("build",), uses=("funk-cluster",), paths=(RUST_INTERPRETER, JOB_MODEL), job="seeds",
     ),
 
@@ -253,7 +253,7 @@ GATE = [
         "python-types",
         "mypy and pyright for the Python SDK, its examples, and planted mistakes",
         '.ci/tool sdks.python "$funk" types',
-        load=Load.PROCESSOR, paths=(*PYTHON_SDK, "examples/python", "testing/suites/behaviours/programs"), tools=("node",), job="python",
+        load=Load.PROCESSOR, paths=(*PYTHON_SDK, "examples/python", "testing/suites/behaviours/programs", "testing/suites/traces/programs"), tools=("node",), job="python",
     ),
     gate(
         "typescript-types",
@@ -468,6 +468,25 @@ FULL = [
         .ci/tool step_limits rust "$examples/mail" """,
         load=Load.IDLE, after=("build", "optimised"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
         paths=("testing/suites/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/mail.rs"),
+    ),
+    full(
+        "letters",
+        "a parent of 1,000 children is exact in each language: through faults, and when it is cancelled, deleted or restored",
+        """.ci/tool step_limits.letters python "$optimised"
+        .ci/tool step_limits.letters typescript "$optimised"
+        .ci/tool step_limits.letters rust "$optimised" --example "$examples/letters" """,
+        load=Load.CLOCK, after=("build", "optimised"), uses=(*PROGRAM, "funk-cluster"), tools=("node",),
+        paths=("testing/suites/step_limits", *PYTHON_SDK, *TYPESCRIPT_SDK, "examples/python/mail", "examples/typescript", "cluster/examples/letters.rs"),
+    ),
+    full(
+        "traces",
+        "with the manual's set-up in each language, one trace leads from a request to the steps of a child, across a kill; the timelines of those jobs",
+        """.ci/tool traces python "$funk"
+        .ci/tool traces typescript "$funk"
+        cargo build --quiet --locked --package funk-example-opentelemetry --example traced
+        .ci/tool traces rust "$funk" --example "$examples/traced" """,
+        load=Load.CLOCK, after=("build",), uses=(*PROGRAM, "funk-example-opentelemetry"), tools=("node",),
+        paths=("testing/suites/traces", *PYTHON_SDK, *TYPESCRIPT_SDK, "docs/operating/traces.md"),
     ),
     full(
         "console",
