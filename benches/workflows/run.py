@@ -38,6 +38,8 @@ IDLE_TIME = 5
 COUNT_TIMEOUT = 120
 RECORDS, SUSPENSIONS, RESULTS = "funk_entities_commit_records_sum", "funk_entities_job_waits_total", "funk_entities_job_steps_total"
 KEYS = itertools.count()
+# A request with this query has the header of a sampled trace.
+TRACED, TRACEPARENT = "?traced", f"traceparent: 00-{'1' * 32}-{'2' * 16}-01\r\n"
 
 
 @dataclass
@@ -61,7 +63,8 @@ async def client(port: int) -> AsyncIterator[Callable[[str], Awaitable[Any]]]:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
 
     async def request(path: str, method: str = "POST") -> Any:
-        writer.write(f"{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: 0\r\n\r\n".encode())
+        trace = TRACEPARENT * path.endswith(TRACED)
+        writer.write(f"{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\n{trace}content-length: 0\r\n\r\n".encode())
         async with asyncio.timeout(REQUEST_TIMEOUT):
             head = await reader.readuntil(b"\r\n\r\n")
             length = re.search(rb"(?i)content-length: (\d+)", head)
@@ -186,6 +189,13 @@ def compare_children(funk: Path, is_quick: bool) -> Iterator[Row]:
     yield row_of(f"a parent with {many:,} children from Python", f"one with {few:,}", ours_of_many, ours)
 
 
+def compare_traces(funk: Path, is_quick: bool) -> Row:
+    """Both clusters run throughout. The requests to one are sampled, so that it stores their traces."""
+    with running_funk(funk, python("on_funk_traced.py")) as ours, running_funk(funk, python("on_funk.py")) as theirs:
+        figures = warm_medians([(ours, TRACED), (theirs, "")], is_quick)
+    return row_of("workflows of five steps from Python, each with a trace", "without OpenTelemetry's SDK", *figures)
+
+
 def compare_builds(funk: Path, earlier: Path, is_quick: bool) -> Row:
     """Both clusters run throughout, so each has the other's idle load."""
     program = python("on_funk.py")
@@ -305,6 +315,7 @@ ROWS: dict[str, Callable[[Options], Iterable[Row]]] = {
     "marks-node": lambda it: [compare_marks(it.funk, "Node", node("on_funk.mjs"), it.quick)],
     "wake-python": lambda it: [replay(it.funk, "Python", python("on_funk.py"), it.quick)],
     "wake-node": lambda it: [replay(it.funk, "Node", node("on_funk.mjs"), it.quick)],
+    "traces": lambda it: [compare_traces(it.funk, it.quick)],
     "children": lambda it: compare_children(it.funk, it.quick),
     "limits": lambda it: compare_limits(it.funk, it.quick),
     "backlog": lambda it: backlog(it.funk, it.jobs or (200 if it.quick else QUEUED_JOBS), it.quick),
@@ -316,6 +327,10 @@ def program_at(text: str) -> Path:
     if not Path(text).is_file():
         raise argparse.ArgumentTypeError(f"{text} is not a file")
     return Path(text).resolve()
+
+
+def pace(seconds: float) -> str:
+    return f"{1 / seconds:.1f}/s" if seconds < 1 else f"{seconds:.1f} s"
 
 
 def main() -> None:
@@ -335,7 +350,7 @@ def main() -> None:
     for name in sorted(arguments.rows, key=lambda name: name == "restate"):
         print(f"measuring {name}", file=sys.stderr)
         for row in ROWS[name](arguments):
-            text = f"{row.what}: {1 / row.ours:.1f}/s, {row.rival} {1 / row.theirs:.1f}/s, {row.theirs / row.ours:.2f} times as fast{row.note}"
+            text = f"{row.what}: {pace(row.ours)}, {row.rival} {pace(row.theirs)}, {row.theirs / row.ours:.2f} times as fast{row.note}"
             print(json.dumps(asdict(row)) if arguments.json else text, flush=True)
 
 

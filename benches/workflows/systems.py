@@ -13,8 +13,8 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1] / "testing"))
 
 from suites.client import Response, request  # noqa: E402
-from suites.cluster import Cluster, Node  # noqa: E402
-from suites.commands import Argument, Failed, Variables, expect, output  # noqa: E402
+from suites.cluster import CallingCluster, Cluster  # noqa: E402
+from suites.commands import Failed, expect, output  # noqa: E402
 from suites.namespaces import isolate  # noqa: E402
 from suites.postgresql import start_postgresql  # noqa: E402
 from suites.processes import Command, Processes, until  # noqa: E402
@@ -92,16 +92,6 @@ class System:
                 if own & {path.name, fields[1]}:
                     ticks += sum(map(int, fields[11:15]))
         return ticks / os.sysconf("SC_CLK_TCK")
-
-
-class CallingCluster(Cluster):
-    """Its programs can start runs from routes without a key."""
-
-    def settings_of(self, node: Node) -> dict[str, Argument]:
-        return super().settings_of(node) | {"state-url-file": self.folder / f"{node.name}.url"}
-
-    def variables_of(self, node: Node) -> Variables:
-        return {**super().variables_of(node), "FUNK_STATE_URL_FILE": self.folder / f"{node.name}.url"}
 
 
 @contextmanager
