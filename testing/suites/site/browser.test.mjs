@@ -73,7 +73,7 @@ const follow = (page, text) => page.locator(`main a:has(code:text-is("${text}"))
 visit('a search for "idempotency" leads to a page that has the word', '', async (page) => {
   await page.locator('#mdbook-search-toggle').click();
   await page.locator('#mdbook-searchbar').pressSequentially('idempotency');
-  const results = page.locator('#mdbook-searchresults a[href*="highlight=idempotency"]');
+  const results = page.locator('#mdbook-searchresults a[href*="highlight=idempotency"][href*="docs/"]');
   await see(results, 'search');
   await results.first().click();
   await page.waitForURL(`${root}docs/**`);
@@ -82,7 +82,7 @@ visit('a search for "idempotency" leads to a page that has the word', '', async 
 
 visit('a search finds flags, and names inside code', 'docs/limits.html', async (page) => {
   await page.locator('#mdbook-search-toggle').click();
-  for (const [query, chapter] of [['signalJob', 'steps'], ['keyed_by', 'python'], ['job_outcome', 'steps'], ['--at', 'archive']]) {
+  for (const [query, chapter] of [['signalJob', 'steps'], ['keyed_by', 'python'], ['job_outcome', 'step-reference'], ['--at', 'archive']]) {
     await page.locator('#mdbook-searchbar').fill(query);
     await page.keyboard.press('End');
     await page.locator(`#mdbook-searchresults a[href*="/${chapter}.html?highlight=${query}#"]`).first().waitFor();
@@ -124,7 +124,7 @@ visit('a tab switches the whole page, and other pages remember it', 'docs/learni
   assert.doesNotMatch(await shownCode(page), /funk dev/);
   await tab(page, 'Python').click();
   assert.deepEqual(await selectedTabs(page), Array(5).fill('Python'));
-  assert.match(await shownCode(page), /pip install.*FastAPI.*uvicorn.*8080.*8090/s);
+  assert.match(await shownCode(page), /pip install.*FastAPI.*uvicorn.*8090.*8080/s);
   assert.doesNotMatch(await shownCode(page), /axum|express|8081/);
   await see(tab(page, 'Python'), 'tabs');
   for (const chapter of ['calls', 'queries', 'rooms', 'sdks', 'steps']) {
