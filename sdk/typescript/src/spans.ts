@@ -15,7 +15,7 @@ export interface Stored {
 }
 
 let api: typeof Api | undefined;
-/** Set until it is known whether the program has the package, which is optional. */
+/** Set until it is known whether the program has the package. It is no peer dependency, because npm would ask its registry for that. */
 export let loadingApi: Promise<void> | undefined = import('@opentelemetry/api')
   .then((loaded) => void (api = loaded))
   .catch(() => {})
