@@ -12,14 +12,15 @@ use serde::de::DeserializeOwned;
 
 use super::attempt::Attempt;
 use super::changes::Changes;
+use super::traces::RunningTrace;
 use crate::engine::rows::{Outgoing, Row};
 use crate::engine::{Due, Hold};
 use crate::format::head::{Collection, Head, StoredMessage};
 use crate::format::keys::{Owner, ROW_PREFIX_BYTES, last_number, prefixed, successor};
 use crate::format::position::READS;
-use crate::format::record::{Content, RecordKey, State};
+use crate::format::record::{BYTES_VERSION, Content, PROXY_KIND, RecordKey, State};
 use crate::format::repeat::Rule;
-use crate::format::trace::{TraceContext, timer_row};
+use crate::format::trace::{TRACES, TraceContext, timer_row};
 use crate::later;
 use crate::mutants::{Mutant, mutated};
 use crate::shell::gateway::SCANS_PER_REQUEST;
@@ -521,5 +522,37 @@ impl Writer<'_> {
             delayed_until_ms: (!delay.is_zero()).then(|| later(node.now_ms(), delay)),
             message: encode(message),
         })
+    }
+
+    /// A trace's context as it is stored (rule E44). Empty if nothing is to be stored.
+    pub(super) fn encode_trace(&self, context: &TraceContext) -> Bytes {
+        let gateway = &self.records.gateway;
+        // A node of the last release could not read such a message, and would leave such a row behind.
+        if context.headers().next().is_none()
+            || !gateway.is_upgraded()
+            || gateway.check_rows().is_err()
+        {
+            return Bytes::new();
+        }
+        let now_ms = self.records.node.now_ms();
+        context
+            .dated(&RunningTrace::current().context, now_ms)
+            .encode()
+    }
+
+    /// Sets the context of a timer or a job.
+    pub(super) fn store_trace(&mut self, row: impl FnOnce() -> String, context: &TraceContext) {
+        let data = self.encode_trace(context);
+        if data.is_empty() || self.key.entity_kind() == Some(PROXY_KIND) {
+            return self.forget_trace(row);
+        }
+        let version = BYTES_VERSION;
+        self.put(TRACES, row().as_bytes(), Some(Ok(State { version, data })));
+    }
+
+    pub(super) fn forget_trace(&mut self, row: impl FnOnce() -> String) {
+        if self.content.head().maps.contains_key(TRACES) {
+            self.put(TRACES, row().as_bytes(), None);
+        }
     }
 }

@@ -60,6 +60,7 @@ use crate::format::record::{BYTES_VERSION, State};
 use crate::format::steps::{
     EXHAUSTED, FAILURE, OVERDUE, RESUMED, RETRY, SHARED_MAP, VERSION, map_of,
 };
+use crate::format::trace::{TRACES, TraceContext};
 use crate::shell::node::counters::Count;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::ids::JobId;
@@ -98,6 +99,12 @@ impl Reader<'_> {
         item: &str,
     ) -> Result<Option<T>, Error> {
         self.job_row(job, item).await?.map(parse).transpose()
+    }
+
+    /// The trace context of a timer or a job. They also run if it cannot be read.
+    pub(crate) async fn stored_trace(&self, row: &str) -> TraceContext {
+        let stored = self.one_row(TRACES, row).await.ok().flatten();
+        stored.map_or_else(TraceContext::default, |it| TraceContext::decode(&it.data))
     }
 
     pub(super) async fn one_row(&self, map: &str, item: &str) -> Result<Option<State>, Error> {
