@@ -202,8 +202,6 @@ impl Session {
         // An error without a policy changes no row, so it leaves the transaction as it has found it.
         let commits = step.commits() || matches!(step, Step::Fail(..)) && !self.is_locked();
         let is_in_try = self.journals.current.is_some();
-        let is_only_child = self.journals.is_empty()
-            && matches!(&step, Step::Begin { child: Some(child), .. } if !child.only_watches);
         let reply = step.apply(self.lock().await?, &job, is_in_try).await;
         let (reply, turn) = reply.map_err(|error| self.admission.excuse(error))?;
         if let Reply::Status(StatusCode::CREATED, text) = &reply {
@@ -222,17 +220,10 @@ impl Session {
         if commits
             && !begins_wait
             && let Some(blob) = self.end()?
+            && let Err(error) = self.admission.commit(blob).await
         {
-            // The job gets no outcome from these two replies, so thousands of children can share commits.
-            let has_no_outcome = matches!(
-                reply,
-                Reply::Status(StatusCode::RESET_CONTENT | StatusCode::CREATED, _)
-            );
-            let committed = match is_only_child && has_no_outcome {
-                true => self.admission.commit_for_child(blob).await,
-                false => self.admission.commit(blob).await,
-            };
-            committed.inspect_err(|_| finished.iter().for_each(|name| job.reopen_step(name)))?;
+            finished.iter().for_each(|name| job.reopen_step(name));
+            return Err(error.into());
         }
         finished.iter().for_each(|name| job.note_progress(name));
         Ok(match turn {

@@ -284,19 +284,6 @@ impl Admission {
         written.map_err(|error| self.excuse(error))
     }
 
-    /// Commits the beginning of a step that runs a child, and does not wait until that is durable (rule W37).
-    pub async fn commit_for_child(&self, mut blob: Blob) -> Result<(), Error> {
-        let commit = Commit {
-            is_unawaited: true,
-            ..Commit::for_duty(self.duty.as_deref())
-        };
-        blob.check_expiry().map_err(|error| self.excuse(error))?;
-        blob.discard_outdated_terms();
-        let records = &self.entity.shell.records;
-        let committed = blob.transaction.commit(records, commit).await;
-        committed.map_err(|error| self.excuse(error))
-    }
-
     /// Passes on an error of its entity. If that is no fault of its job, it uses up no attempt.
     pub fn excuse(&self, error: Error) -> Error {
         match &self.job {

@@ -6,7 +6,7 @@
 //! | [`draft`], [`changes`] | the content, rows and messages that are to be committed |
 //! | [`access`] | reads and changes collections, and sends messages |
 //! | [`rejections`] | keeps rejected messages, and sends them again (rule E29) |
-//! | [`traces`] | stores trace contexts with timers, messages and jobs (rule E44) |
+//! | [`traces`] | the trace of the running work (rule E44) |
 //! | [`steps`], [`attempt`], [`stored`] | the steps, waits and signals of jobs: rules W1 to W19 |
 
 pub(crate) mod access;
@@ -60,8 +60,6 @@ pub(crate) struct Commit<'a> {
     pub(crate) idempotency_key: Option<Arc<ReceiptLocks>>,
     /// Whether to wait for all that the shard has accepted. Without this, the commit of a message does not wait at all.
     pub(crate) awaits_shard: bool,
-    /// Whether an accepted commit returns before it is durable. Only for a caller that acts on nothing before its next commit (rule W37).
-    pub(crate) is_unawaited: bool,
     /// Whether to store the draft without [settling](Draft::settle) it. For a caller that changes no map, and whose messages have no limit.
     pub(crate) is_verbatim: bool,
 }
@@ -324,9 +322,7 @@ fn queue(
             written => written,
         };
         // A message has no response that could leave early.
-        if matches!(commit.duty, Some(Duty::Message(..)))
-            || (commit.is_unawaited && written.is_ok())
-        {
+        if let Some(Duty::Message(..)) = commit.duty {
             return Ok((written, None));
         }
         let receipt = receipt.filter(|_| written == Ok(Written::Queued));
