@@ -98,6 +98,8 @@ def check_trace(all_spans: list[Span]) -> int:
 
     found = Counter((span.name, parent_of(span), span.attributes["funk.outcome"], span.attributes.get("funk.try")) for span in spans)
     waits = found.pop(("job fulfil", "timer start", "waiting", None), 0)
+    # The first node to start takes all shards, and then gives some away. A job whose shard is leaving waits before its next step.
+    found.pop(("job pack", "job fulfil", "waiting", None), 0)
     expect(waits > 0 and found == EXPECTED, f"missing: {EXPECTED - found}; unexpected: {found - EXPECTED}; attempts that wait: {waits}")
     expect([span.name for span in spans if span.is_error] == ["step charge"], "only the failed try is to be an error")
     [label] = (span.attributes for span in spans if span.name == "step label")
