@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use funk_cluster::node::runtime::Environment;
-use funk_cluster::{BoxError, Entity, Error, GiveUp, Job, StepTimeout, StepTry};
+use funk_cluster::{BoxError, ChildRun, Entity, Error, GiveUp, Job, StepTimeout, StepTry};
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -292,20 +292,30 @@ impl<const KIND: u8> Attempt<KIND> {
                     .await?,
             ),
             Method::Restart => Some(job.update_once(name, |flow| Ok(self.restart(flow))).await?),
-            Method::Child => {
-                let task = Task {
-                    scope: self.scope.clone(),
-                    name: name.clone(),
-                    pause: Some(call.timeout()).filter(|pause| *pause < Duration::MAX),
-                };
-                Some(job.run(name, HELP, job.key().clone(), &task).await?)
-            }
+            Method::Child => match self.child(call).await {
+                Err(error) if error.is::<GiveUp>() => Some("failed".to_owned()),
+                result => Some(result?),
+            },
             Method::Sleep => job.sleep(name, call.timeout()).await.map(|()| None)?,
             Method::Wait => job.wait_for(name, call.timeout()).await?,
             Method::Event => job.next_event(name, call.timeout()).await?,
             Method::Race => return self.race(call).await,
         };
         Ok(value.map(|value| (name.clone(), value)))
+    }
+
+    fn child(&self, child: &Call) -> ChildRun<'_, String> {
+        let task = Task {
+            scope: self.scope.clone(),
+            name: child.name.clone(),
+            pause: Some(child.timeout()).filter(|pause| *pause < Duration::MAX),
+            end: child.end.clone(),
+        };
+        let run = (self.job).run(&child.name, HELP, self.job.key().clone(), &task);
+        match child.deadline {
+            Some(seconds) => run.timeout(Duration::from_secs_f64(seconds)),
+            None => run,
+        }
     }
 
     /// A plain step does not learn the number of its try.
@@ -337,6 +347,9 @@ impl<const KIND: u8> Attempt<KIND> {
                     self.act(step, own.id, Some(own.number))
                 }),
             };
+        }
+        for child in &call.children {
+            race = race.child(self.child(child));
         }
         let Some(winner) = race.await? else {
             return Ok(None);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use funk_cluster::{BoxError, Job, JobFunction, Kind};
+use funk_cluster::{BoxError, GiveUp, Job, JobFunction, Kind};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -15,6 +15,7 @@ pub(crate) struct Task {
     pub(crate) scope: String,
     pub(crate) name: String,
     pub(crate) pause: Option<Duration>,
+    pub(crate) end: Option<String>,
 }
 
 async fn help(job: Job<()>, task: Task) -> Result<String, BoxError> {
@@ -26,9 +27,21 @@ async fn help(job: Job<()>, task: Task) -> Result<String, BoxError> {
     if let Some(pause) = task.pause {
         job.sleep("pause", pause).await?;
     }
+    match task.end.as_deref() {
+        Some("give_up") => return Err(GiveUp::new("the child gives up").into()),
+        Some("hang") => _ = job.wait_for::<()>("nothing", Duration::MAX).await?,
+        _ => {}
+    }
     Ok(token)
 }
 
+async fn undo(job: Job<()>, _reason: String) -> Result<(), BoxError> {
+    let Node { world, .. } = job.dependency();
+    let token: Option<String> = job.result("token").await?;
+    world.note(job.key(), "undone", json!({ "token": token }));
+    Ok(())
+}
+
 pub(crate) fn kind() -> Kind<()> {
-    Kind::new("helper").function(HELP, help)
+    Kind::new("helper").function(HELP, help).on_job_failed(undo)
 }

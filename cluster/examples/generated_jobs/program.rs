@@ -93,7 +93,11 @@ pub(crate) struct Call {
     #[serde(default)]
     pub(crate) steps: Vec<Call>,
     #[serde(default)]
+    pub(crate) children: Vec<Call>,
+    #[serde(default)]
     pub(crate) otherwise: Vec<Operation>,
+    pub(crate) end: Option<String>,
+    pub(crate) deadline: Option<f64>,
 }
 
 #[derive(Deserialize)]

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from .children import check_children
+from .children import Children
 from .effects import Effect, Effects
 from .history import History, Violation, require
 from .lifecycle import Lifecycle, Phase, State
@@ -91,6 +91,7 @@ class Play:
         self.has_reply, self.active_at = False, 0.0
         self.resting = list[State]()
         self.missing_credits = list[Effect]()
+        self.orphans = list[str]()
         self.stopped_scopes = set[str | None]()
         self.violation: Violation | None = None
         self.has_deploy = any(order["do"] == DEPLOY for order in scenario["world"])
@@ -129,7 +130,8 @@ class Play:
         history = History(self.events, self.ledger)
         Paths(self.scenario, history, released).check()
         Steps(self.scenario, history, released).check(self.target.is_undisturbed)
-        check_children(history)
+        children = Children(self.scenario, history)
+        children.check()
         if "SPANS" in os.environ:
             check_spans(history)
         effects = Effects(self.scenario, history, released)
@@ -137,7 +139,9 @@ class Play:
         self.stopped_scopes = effects.stopped_scopes()
         resting = Lifecycle(self.scenario, history, released).resting_states(self.stopped_scopes)
         self.missing_credits = effects.missing_credits()
-        self.resting = [] if self.missing_credits else resting
+        orphans = {state: children.orphans(state.scope) for state in resting if state.scope not in self.stopped_scopes - {None}}
+        self.orphans = [name for names in orphans.values() for name in names]
+        self.resting = [] if self.missing_credits else [state for state in resting if not orphans.get(state)]
 
     def await_trigger(self, when: int | str | None = None) -> Iterator[None]:
         """Returns at the trigger of an order, or when the job is at rest."""
@@ -157,6 +161,7 @@ class Play:
                 asked_at = target.now()
                 is_stuck = is_overdue and self.active_at < now and not self.resting
                 require(not (is_stuck and self.missing_credits), "once", f"these messages or calls are lost: {self.missing_credits}")
+                require(not (is_stuck and self.orphans), "children", f"these children were not aborted: {self.orphans}")
                 require(not is_stuck, "progress", f"the job is not at rest, and has done nothing for {self.rules.patience:g} s without faults")
             else:
                 yield

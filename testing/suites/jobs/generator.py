@@ -85,6 +85,18 @@ class Generator:
     def sleep(self) -> Json:
         return {"op": "sleep", "name": self.name("p"), **self.timeout(1)}
 
+    def child(self) -> Json:
+        child = {"op": "child", "name": self.name("c"), **self.timeout(0.6)}
+        # W26 checks no edit after an error. The handler of a failure starts a failed child anew in each attempt.
+        if self.may_edit or self.is_in_handler:
+            return child
+        end = self.pick({"return": 3, "give_up": 1, "hang": 1})
+        return child | {"end": end} | ({"deadline": self.random.choice(TIMEOUTS)} if end == "hang" or self.chance(0.3) else {})
+
+    def racing_children(self) -> Block:
+        count = 0 if self.released.owner or self.released.sdk else self.pick({0: 6, 1: 3, 2: 1})
+        return [{"op": "child", "name": self.name("c"), "end": self.random.choice(("return", "hang")), **self.timeout(0.6)} for _ in range(count)]
+
     def add(self, counter: Json) -> Json:
         return {"op": "effect", "name": self.name("e"), "how": "add", **counter, **({"commits": True} if self.chance(0.25) else {})}
 
@@ -197,7 +209,8 @@ class Generator:
     def race(self) -> Json:
         count = self.pick({0: 4, 1: 4, 2: 2})
         steps = [self.step(is_in_race=True, failing=0.6) for _ in range(count)]
-        return {"op": "race", "name": self.name("r"), "signals": self.some(self.signals, 0.45), "events": self.some(self.events, 0.3), "steps": steps}
+        sources = {"signals": self.some(self.signals, 0.45), "events": self.some(self.events, 0.3), "steps": steps, "children": self.racing_children()}
+        return {"op": "race", "name": self.name("r"), **sources}
 
     def wait(self, sort: str, depth: int, is_alone: bool) -> Block:
         unused = [name for name in self.signals if name not in self.awaited]
@@ -266,7 +279,7 @@ class Generator:
             case "sleep":
                 operation = self.sleep()
             case "child":
-                operation = {"op": sort, "name": self.name("c"), **self.timeout(0.6)}
+                operation = self.child()
             case "give_up":
                 operation = {"op": sort}
             case "catch":

@@ -78,6 +78,10 @@ class Call:
     def steps(self) -> list[Json]:
         return list(self.operation.get("steps", [self.operation] if "tries" in self.operation else []))
 
+    @property
+    def children(self) -> list[Json]:
+        return list(self.operation.get("children", [self.operation] if self.operation["op"] == "child" else []))
+
 
 @dataclass(eq=False)
 class Try:

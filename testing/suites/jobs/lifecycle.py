@@ -125,8 +125,8 @@ def _decide(state: State, call: Call) -> Iterator[State]:
         yield won(replace(state, mailbox=tuple(signal for signal in state.mailbox if signal != oldest)), *oldest)
     elif "timeout" in call.operation:
         yield won(replace(state, idle=state.idle | {*events}), None)
-    # The model of steps checks that the winner has returned.
-    yield from (won(state, step["name"]) for step in call.steps)
+    # The models of steps and of children check that the winner has returned.
+    yield from (won(state, step["name"]) for step in call.steps + call.children)
 
 
 def _send(state: State, signal: Signal, is_event: bool, is_ensured: bool) -> Iterator[tuple[State, bool]]:
@@ -294,7 +294,7 @@ class Lifecycle:
 
     def _outcome(self, state: State, call: Call, event: Json) -> Iterator[State]:
         winner = event.get("winner")
-        value = None if any(step["name"] == winner for step in call.steps) else event.get("value")
+        value = None if any(step["name"] == winner for step in call.steps + call.children) else event.get("value")
         if "error" in event or Decision(*_identity(call), winner, value) in state.decisions:
             yield replace(state, pending=state.pending - {call})
 
@@ -328,6 +328,7 @@ class Lifecycle:
     def _blocks(self, state: State, call: Call) -> bool:
         """Whether nothing but a further order can end this wait."""
         hanging = {each.step["name"] for each in call.tries if each.how == "hang" and "timeout" not in each.step}
+        hanging |= {child["name"] for child in call.children if child.get("end") == "hang"}
         is_open = not any(decision[:3] == _identity(call) for decision in state.decisions)
         winners = {decision.winner for after in _decide(state, call) for decision in after.decisions - state.decisions}
         return is_open and winners <= hanging

@@ -20,11 +20,12 @@ Two operations with the same `edit` stand for each other in the two releases: a 
              Nothing gets the outcome of an `unawaited` step. Rust and a `def` job await it all the same
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
-  child      `name`. It runs a job of the kind `helper` with the same key, which sleeps for `timeout` if it has that
+  child      `name`. It runs a job of the kind `helper` with the same key, which sleeps for `timeout` if it has that.
+             That job then returns, unless its `end` is `give_up` or `hang`. It is aborted at its `deadline`. The parent handles a failure
   sleep      `name` and `timeout`
   wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
   event      the same for the next event
-  race       the same with `signals`, `events` and `steps`
+  race       the same with `signals`, `events`, `steps` and `children`
   effect     `name`, and `how` it acts outside any step: `write` and `add` as below, or `send` and `call` to the bank of the same key.
              `commit` sends and commits at once. So does an `add` that `commits`
   rewrite    `name` and `body`. It reads the counter, runs the body, and stores its copy with an increment.
@@ -162,11 +163,13 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
                 return _step_ends(operation, False, is_caught and not operation.get("unawaited"), has_limit, may_fail)
             case "sleep":
                 return "timeout" in operation
+            case "child":
+                return operation.get("end") != "hang" or "deadline" in operation
             case "race":
                 # Such a try would keep its place from all other jobs.
                 if any(step.get("limit", UNBOUNDED) != UNBOUNDED and may_hang_for_ever(step, operation) for step in operation.get("steps", [])):
                     return False
-                has_source = any(operation.get(field) for field in ("signals", "events", "steps"))
+                has_source = any(operation.get(field) for field in ("signals", "events", "steps", "children"))
                 return has_source and all(_step_ends(step, True, is_caught, has_limit, may_fail) for step in operation.get("steps", []))
             case "catch":
                 return _block_ends(operation["body"], is_caught or not operation.get("raises"), has_limit, may_fail)

@@ -8,7 +8,7 @@ from typing import Any
 from .driver import Play
 from .scenario import Json, comes_to_rest
 
-OPTIONAL = ("attempts", "keeps", "failed", "timeout", "retry", "migrate", "limit", "key", "otherwise", "variant", "foreign", "expires", "group", "unawaited", "again", "raises", "commits")
+OPTIONAL = ("attempts", "keeps", "failed", "timeout", "retry", "migrate", "limit", "key", "otherwise", "variant", "foreign", "expires", "group", "unawaited", "again", "raises", "commits", "deadline")
 CANDIDATES = 40
 # A failure may depend on timing, so one round without success proves little.
 MAX_FUTILE_ROUNDS = 2

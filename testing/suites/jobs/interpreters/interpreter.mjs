@@ -28,12 +28,15 @@ const banks = new Kind('bank');
 banks.on(Credit, async (bank, text) => void (await bank.update((texts = []) => [...texts, text])));
 banks.on(Statement, async (bank) => (await bank.get()) ?? []);
 
-const helpers = new Kind('helper').job('help', async (job, { scope, name, timeout }) => {
+const helpers = new Kind('helper').job('help', async (job, { scope, name, timeout, end }) => {
   const token = await job.step('token', newToken);
   note(job, 'child', { scope, name, token });
   if (timeout) await job.sleep('pause', timeout);
+  if (end === 'give_up') throw new GiveUp('the child gives up');
+  if (end === 'hang') await job.waitFor('nothing');
   return token;
 });
+helpers.onJobFailed(async (job) => note(job, 'undone', { token: await job.result('token') }));
 
 class Declined extends Error {
   // No stored copy can have this.
@@ -261,7 +264,7 @@ class Attempt {
       case 'restart':
         return job.updateOnce(name, () => this.restart());
       case 'child':
-        return job.run(name, helpers, job.key, 'help', { scope: this.#scope, name, timeout: timeout ?? null });
+        return job.run(name, ...this.task(operation), { timeout: operation.deadline }).catch((error) => (error instanceof funk.JobFailed ? 'failed' : Promise.reject(error)));
       case 'sleep':
         return job.sleep(name, timeout);
       case 'wait':
@@ -270,7 +273,12 @@ class Attempt {
         return job.nextEvent(name, timeout);
     }
     const steps = operation.steps.map((step) => [step.name, { action: action(step), ...this.options(step) }]);
-    return job.race(name, { signals, events, steps: Object.fromEntries(steps), timeout });
+    const children = (operation.children ?? []).map((child) => [child.name, job.child(...this.task(child))]);
+    return job.race(name, { signals, events, steps: Object.fromEntries([...steps, ...children]), timeout });
+  }
+
+  task(child) {
+    return [helpers, this.job.key, 'help', { ...child, scope: this.#scope }];
   }
 
   options({ attempts, timeout, retry, migrate, limit, key }) {

@@ -319,7 +319,10 @@ class Attempt:
             case "restart":
                 return name, await ready(job.update_once(name, lambda _: self.restart()))
             case "child":
-                return name, await ready(job.run(name, helpers, job.key, "help", {"scope": self.scope, "name": name, "seconds": timeout}))
+                try:
+                    return name, await ready(job.run(name, *self.task(operation), timeout=operation.get("deadline")))
+                except funk_cluster.JobFailed:
+                    return name, "failed"
             case "sleep":
                 return name, await ready(job.sleep(name, timeout))
             case "wait":
@@ -327,8 +330,12 @@ class Attempt:
             case "event":
                 return name, await ready(job.next_event(name, timeout=timeout))
         steps = {step["name"]: self.racer(step) for step in operation["steps"]}
+        steps |= {child["name"]: job.child(*self.task(child)) for child in operation.get("children", [])}
         winner = await ready(job.race(name, signals=operation["signals"], events=operation["events"], steps=steps, timeout=timeout))
         return (winner.name, winner.value) if winner else (name, None)
+
+    def task(self, child: Json) -> tuple[Kind, str, str, Json]:
+        return helpers, self.job.key, "help", child | {"scope": self.scope}
 
     def racer(self, step: Json) -> object:
         return funk_cluster.Step(self.action(partial(self.act, step)), **self.options(step))
@@ -453,9 +460,17 @@ def run_blocking_job(job: Job) -> None:
 async def run_child(job: AsyncJob, argument: Json) -> str:
     token: str = await job.step("token", lambda _: next(tokens))
     note(job, "child", scope=argument["scope"], name=argument["name"], token=token)
-    if argument["seconds"]:
-        await job.sleep("pause", argument["seconds"])
+    if "timeout" in argument:
+        await job.sleep("pause", argument["timeout"])
+    if argument.get("end") == "give_up":
+        raise GiveUp("the child gives up")
+    if argument.get("end") == "hang":
+        await job.wait_for("nothing")
     return token
+
+
+async def undo_child(job: AsyncJob, _: str) -> None:
+    note(job, "undone", token=await job.result("token"))
 
 
 async def compensate(job: AsyncJob, reason: str) -> None:
@@ -484,6 +499,7 @@ if "SPANS" in os.environ:
 banks.on(Credit)(credit)
 banks.on(Statement)(statement)
 helpers.job("help")(run_child)
+helpers.on_job_failed(undo_child)
 kinds = [
     banks,
     helpers,
