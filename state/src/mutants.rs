@@ -149,6 +149,8 @@ funk::declare_mutants! {
     StepRunsAgain = "step-runs-again",
     /// Each attempt gives a step another id (rule W1).
     StepIdChanges = "step-id-changes",
+    /// A job that waits before its first step derives the ids of its steps from a later id (rule W1).
+    WaitingJobGetsNewSeed = "waiting-job-gets-new-seed",
     /// A signal is dropped unless its job is waiting for it (rule W2).
     EarlySignalLost = "early-signal-lost",
     /// A signal does not make its job due (rule W2).
@@ -543,6 +545,8 @@ funk::declare_mutants! {
     SuspensionMissesChild = "suspension-misses-child",
     /// The children of a job that has ended or failed go on (rule W35).
     ChildOutlivesParent = "child-outlives-parent",
+    /// A child goes on after its parent has handled the error that has decided their race (rule W35).
+    ChildOutlivesFailedRace = "child-outlives-failed-race",
     /// A child that has lost its race is not aborted (rule W35).
     LostChildGoesOn = "lost-child-goes-on",
     /// The deletion of an entity tells neither the parents nor the children of its jobs (rule W35).

@@ -38,6 +38,8 @@ pub(crate) struct Errors {
     latest: BTreeMap<String, (u64, bool)>,
     total: u64,
     yielded: BTreeMap<String, Yielded>,
+    /// For a step whose error has decided a race: the other steps of that race.
+    losers: BTreeMap<String, Vec<String>>,
     /// The steps whose latest errors have ended the attempt.
     unhandled: BTreeSet<String>,
     /// The step that has last yielded a stored error.
@@ -103,7 +105,18 @@ impl Errors {
     pub(crate) fn note_acted_on(&mut self, step: &str, number: u32) {
         if self.yielded.get(step).is_some_and(|it| it.number == number) {
             self.yielded.remove(step);
+            self.losers.remove(step);
         }
+    }
+
+    /// The error of `step` has decided a race of these steps.
+    pub(crate) fn note_race<'a>(&mut self, step: &str, steps: impl Iterator<Item = &'a str>) {
+        let others = steps.filter(|other| *other != step).map(str::to_owned);
+        self.losers.insert(step.to_owned(), others.collect());
+    }
+
+    pub(crate) fn losers_to(&self, step: &str) -> &[String] {
+        self.losers.get(step).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn replayed(&self) -> Option<&str> {

@@ -508,6 +508,34 @@ fn w35_a_child_that_loses_its_race_compensates_and_can_start_anew() {
 }
 
 #[test]
+fn w35_a_child_loses_its_race_to_an_error_once_the_job_handles_that() {
+    const RACING: JobFunction<(), ()> = JobFunction::new("room", "racing");
+    async fn racing(job: Job<Room>, (): ()) -> Result<(), BoxError> {
+        let flaky = async |_| {
+            sleep(2_000).await;
+            effect("try");
+            Err::<u64, BoxError>("declined".into())
+        };
+        let child = job.run("child", TREE, "b", &node(2, "b").sleeping(FOREVER_MS));
+        let outcome = job.race("race").child(child).step("flaky", flaky).await;
+        // The first error ends the attempt, so the race runs again with the same child.
+        if EFFECTS.with_borrow(Vec::len) < 2 {
+            outcome?;
+        }
+        let for_ever = Duration::from_millis(FOREVER_MS);
+        Ok(job.sleep("pause", for_ever).await?)
+    }
+    simulate(async {
+        let kind = || kind().function(TREE, tree).function(RACING, racing);
+        let world = World::with(move || Entities::builder().kind(kind().on_job_failed(undo))).await;
+        world.client.run(RACING, "a", &()).start().await.unwrap();
+        sleep(60_000).await;
+        assert_eq!(world.peek("b").await.1, [2, UNDONE + 2]);
+        assert_eq!(effects(3).await, ["try", "try", "it has lost its race"]);
+    });
+}
+
+#[test]
 fn w35_a_child_that_is_cut_off_compensates_and_one_that_is_called_again_starts_anew() {
     const TRYING: JobFunction<(), u32> = JobFunction::new("room", "trying");
     async fn trying(job: Job<Room>, (): ()) -> Result<u32, BoxError> {

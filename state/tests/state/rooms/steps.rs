@@ -224,6 +224,25 @@ fn w1_steps_keep_their_ids_through_failures_imports_and_restores() {
 }
 
 #[test]
+fn w1_a_job_that_is_restored_from_before_its_first_step_keeps_its_ids() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            job.sleep("pause", Duration::from_secs(60)).await?;
+            job.step("charge", async |id| outside(id, ()).await).await
+        });
+        world.order().await;
+        world.await_job(|job| job.sleep.is_some()).await;
+        let backup = world.back_up().await;
+        sleep(60_000).await;
+        effects(1).await;
+        world.restore(&backup, IfNotEmpty::Replace).await.unwrap();
+        let ids = effects(2).await;
+        assert_eq!(ids[0], ids[1]);
+    });
+}
+
+#[test]
 fn w1_steps_with_one_name_are_an_error_unless_the_first_has_failed() {
     simulate(async {
         let world = World::with(rooms).await;

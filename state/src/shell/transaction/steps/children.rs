@@ -329,6 +329,20 @@ impl Steps<'_> {
         Ok(())
     }
 
+    /// The job acts on the error of `step`, so a race that this error has decided is over.
+    pub(super) async fn abort_losers_to_error(
+        &mut self,
+        attempt: &Attempt,
+        step: &str,
+    ) -> Result<(), Error> {
+        let losers = attempt.read(|state| state.errors.losers_to(step).to_vec());
+        if losers.is_empty() || mutated(Mutant::ChildOutlivesFailedRace) {
+            return Ok(());
+        }
+        let losers = Vec::from_iter(losers.iter().map(String::as_str));
+        Box::pin(self.abort_losers(attempt, &losers, "it has lost its race")).await
+    }
+
     fn abort(&mut self, child: Child, reason: &str) -> Result<(), Error> {
         if child.is_detached || mutated(Mutant::ChildOutlivesParent) {
             return Ok(());

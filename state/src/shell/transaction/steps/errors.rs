@@ -129,6 +129,7 @@ impl Steps<'_> {
                     let value = json(&error);
                     room = room.saturating_sub(row.len() + value.data.len());
                     self.put(job, &row, value)?;
+                    self.abort_losers_to_error(attempt, &step).await?;
                 }
                 None => {}
             }

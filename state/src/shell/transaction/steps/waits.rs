@@ -170,6 +170,7 @@ impl Steps<'_> {
         if wait.is_open() {
             // The winner is not stored then, so that the race runs again if the error ends the attempt.
             if let Some(step) = self.failed_step(attempt, wait).await? {
+                attempt.update(|state| state.errors.note_race(&step, wait.steps()));
                 return Ok(Waited::Step(step));
             }
             winner = self.consume_first(attempt, wait).await?;
@@ -309,7 +310,10 @@ impl Steps<'_> {
             takes_signal: false,
             until_ms: crate::later(begun.retry_ms, Default::default()),
         });
-        self.keep_cause(attempt).await?;
+        // Rule W1: a restore would give the job other ids after this wait than it has had.
+        if !mutated(Mutant::WaitingJobGetsNewSeed) {
+            self.seed(attempt).await?;
+        }
         // The entity's record names the wait that ends first.
         pending.sort_by_key(|wait| std::cmp::Reverse(wait.deadline.until_ms));
         if let Some(mut first) = pending.pop() {
