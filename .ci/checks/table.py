@@ -117,7 +117,7 @@ GATE = [
         "the test that no header of the state protocol passes the proxy",
         f"{TESTS} --count 1 --test program -- no_header_of_the_protocol_passes",
         load=Load.CLOCK, after=("build",), part_of="tests", job="tests",
-        paths=("docs/building/state-protocol.md", "sdk/python/src", "sdk/typescript/src"),
+        paths=("docs/internals/state-protocol.md", "sdk/python/src", "sdk/typescript/src"),
     ),
     gate(
         "model-page",

@@ -1,4 +1,4 @@
-//! The syntax of the state protocol (`docs/building/state-protocol.md`): requests become [`Operation`]s.
+//! The syntax of the state protocol (`docs/internals/state-protocol.md`): requests become [`Operation`]s.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

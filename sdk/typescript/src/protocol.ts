@@ -1,4 +1,4 @@
-// The syntax of the state protocol (docs/building/state-protocol.md), and its transport.
+// The syntax of the state protocol (docs/internals/state-protocol.md), and its transport.
 import { readFileSync } from 'node:fs';
 import { Agent, request as httpRequest, type IncomingHttpHeaders } from 'node:http';
 import { IDLE_TIMEOUT_MS, post } from './connections.js';

@@ -46,7 +46,7 @@ EXPECTED = {
     "core/src/lib.rs": f"{APP} {SEEDS} models",
     "deploy/funk.service": "links quoted-files",
     "docs/building/steps.md": "links site",
-    "docs/building/state-protocol.md": "links site protocol-headers",
+    "docs/internals/state-protocol.md": "links site protocol-headers",
     "docs/operating/repairs.md": "links site quoted-files",
     "docs/learning/python.md": "links site python-quickstart",
     "examples/python/counters.py": "links python-lints python-types proxied-examples",

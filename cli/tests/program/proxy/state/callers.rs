@@ -27,7 +27,7 @@ fn protocol_headers() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut paths = Vec::from(
         [
-            "docs/building/state-protocol.md",
+            "docs/internals/state-protocol.md",
             "http/src/internal",
             "http/src/message",
             "proxy/src",
