@@ -1,4 +1,4 @@
-//! Measures what funk costs beside rivals, and writes `docs/operating/benchmarks.md`.
+//! Measures what funk costs beside rivals, and writes `docs/operating/benchmarks.md` and `docs/internals/measurements.md`.
 //!
 //! ```sh
 //! cargo run --profile dist -p funk-benches                           # all but the hour of load, and the page is written
@@ -45,7 +45,7 @@ use compare::Bench;
 /// Any error.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and docs/operating/benchmarks.md is written
+/// Measure funk beside its rivals. Without arguments, everything but `load` is measured, and the pages Benchmarks and Measurements of the manual are written
 #[derive(Parser)]
 struct Arguments {
     /// Measure only what has all of these words in its line
@@ -104,7 +104,7 @@ enum Part {
     ManyEntities,
     /// A counter with the TypeScript SDK, beside PostgreSQL
     Node,
-    /// Workflows beside DBOS and Restate, and waking a job with many steps; needs Node 22
+    /// Workflows beside DBOS and Restate, children, and waking a job with many steps; needs Node 22
     Workflows,
     /// The packets, system calls and sleeps of one request, counted with perf
     Counts,

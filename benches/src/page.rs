@@ -1,4 +1,4 @@
-//! Writes measurements into `docs/operating/benchmarks.md`. Each replaces the section of its title, and the rest of the page stays.
+//! Writes measurements into the manual. Each replaces the section of its title, and the rest of the page stays.
 
 use std::fs;
 use std::process::Command;
@@ -7,16 +7,16 @@ use crate::Failure;
 use crate::compare::{Bench, Group, Section, Table};
 use crate::processes::profile;
 
-const PAGE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../docs/operating/benchmarks.md"
-);
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
+/// A section stays on the page that has its heading. A new one goes to the last page.
+const PAGES: [&str; 2] = ["operating/benchmarks.md", "internals/measurements.md"];
 
-/// Writes the sections that the run has measured completely. A quick run prints the page instead.
+/// Writes the sections that the run has measured completely. A quick run prints the pages instead.
 ///
 /// A run that `is_whole` names its machine once, and any other below each section.
 pub(crate) fn write(bench: &Bench, is_whole: bool) -> Result<(), Failure> {
-    let mut page = fs::read_to_string(PAGE)?;
+    let paths = PAGES.map(|page| format!("{DOCS}/{page}"));
+    let mut pages = (paths.iter().map(fs::read_to_string)).collect::<Result<Vec<_>, _>>()?;
     let version = env!("CARGO_PKG_VERSION");
     let origin = format!(
         "\nVersion {version}, profile `{}`, on {}.\n",
@@ -24,30 +24,34 @@ pub(crate) fn write(bench: &Bench, is_whole: bool) -> Result<(), Failure> {
         machine()
     );
     if is_whole {
-        replace(&mut page, "The machine", &origin);
+        replace(&mut pages, "The machine", &origin);
     }
     let footer = if is_whole { "" } else { &origin };
     for section in bench.sections() {
         match section {
             Section::Group(group) if group.is_partial || group.rows.is_empty() => {}
             Section::Group(group) => replace(
-                &mut page,
+                &mut pages,
                 group.title,
                 &(markdown(&comparisons(group)) + footer),
             ),
-            Section::Table(table) => replace(&mut page, table.title, &(markdown(table) + footer)),
+            Section::Table(table) => replace(&mut pages, table.title, &(markdown(table) + footer)),
         }
     }
-    match bench.is_quick() {
-        true => print!("\n{page}"),
-        false => fs::write(PAGE, page)?,
+    for (path, page) in paths.iter().zip(pages) {
+        match bench.is_quick() {
+            true => print!("\n{page}"),
+            false => fs::write(path, page)?,
+        }
     }
     Ok(())
 }
 
 /// Replaces a section, or appends it.
-fn replace(page: &mut String, title: &str, body: &str) {
+fn replace(pages: &mut [String], title: &str, body: &str) {
     let heading = format!("\n## {title}\n");
+    let found = pages.iter().position(|page| page.contains(&heading));
+    let page = &mut pages[found.unwrap_or(PAGES.len() - 1)];
     let start = page.find(&heading).unwrap_or(page.len());
     let mut headings = page.match_indices("\n## ").map(|(at, _)| at);
     let end = headings.find(|&at| at > start).unwrap_or(page.len());

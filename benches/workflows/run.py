@@ -121,8 +121,12 @@ def medians(sides: list[tuple[System, str]], is_quick: bool, count: int = TURNS)
     return [[statistics.median(figures) for figures in zip(*side)] for side in zip(*turns)]
 
 
+def duration(seconds: float) -> str:
+    return f"{seconds * 1e3:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
+
+
 def row_of(what: str, rival: str, ours: list[float], theirs: list[float]) -> Row:
-    return Row(what, rival, ours[0], theirs[0], f"; processor time for each: {ours[1] * 1e3:.1f} ms and {theirs[1] * 1e3:.1f} ms")
+    return Row(what, rival, ours[0], theirs[0], f"; processor time {duration(ours[1])} and {duration(theirs[1])}")
 
 
 def compare_marks(funk: Path, language: str, program: Command, is_quick: bool) -> Row:

@@ -105,10 +105,12 @@ struct Measured {
     what: String,
     ours: f64,
     theirs: f64,
+    /// The processor time of both sides, after a semicolon.
+    note: String,
 }
 
-/// The script is not killed when this is dropped, because it has to end its own processes.
-async fn run_script(bench: &mut Bench, row: &str, rival: &'static str) -> Result<(), Failure> {
+/// The script prints a line for each rival. It is not killed when this is dropped, because it has to end its own processes.
+async fn run_script(bench: &mut Bench, row: &str, rivals: &[&'static str]) -> Result<(), Failure> {
     let mut command = Command::new("python3");
     command
         .args(["-B", SCRIPT, "--json"])
@@ -121,14 +123,22 @@ async fn run_script(bench: &mut Bench, row: &str, rival: &'static str) -> Result
     if !output.status.success() {
         return Err(format!("benches/workflows/run.py has failed for {row}").into());
     }
-    let Measured { what, ours, theirs } = serde_json::from_slice(&output.stdout)?;
-    let [ours, theirs] = [ours, theirs].map(Duration::from_secs_f64);
-    bench.add(Row {
-        what,
-        ours,
-        rival,
-        theirs,
-    });
+    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    for (line, &rival) in lines.zip(rivals) {
+        let Measured {
+            what,
+            ours,
+            theirs,
+            note,
+        } = line?;
+        let [ours, theirs] = [ours, theirs].map(Duration::from_secs_f64);
+        bench.add(Row {
+            what: what + &note,
+            ours,
+            rival,
+            theirs,
+        });
+    }
     Ok(())
 }
 
@@ -141,8 +151,12 @@ pub(crate) async fn run_workflows(bench: &mut Bench) -> Result<(), Failure> {
         if bench.wants(&format!(
             "workflows of five steps from {language}, beside {rival}"
         )) {
-            run_script(bench, row, rival).await?;
+            run_script(bench, row, &[rival]).await?;
         }
+    }
+    bench.group("Children");
+    if bench.wants("a parent with children from Python, beside DBOS") {
+        run_script(bench, "children", &["DBOS with a queue", "a tenth as many"]).await?;
     }
     bench.group("Stored steps");
     let line = |language| format!("waking a job with stored steps, from {language}");
@@ -151,7 +165,7 @@ pub(crate) async fn run_workflows(bench: &mut Bench) -> Result<(), Failure> {
     }
     for (row, language) in [("wake-python", "Python"), ("wake-node", "Node")] {
         if bench.wants(&line(language)) {
-            run_script(bench, row, FEW).await?;
+            run_script(bench, row, &[FEW]).await?;
         }
     }
     Ok(())
