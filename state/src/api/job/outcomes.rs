@@ -18,7 +18,7 @@ use crate::format::record::State;
 use crate::shell::service::publishing::NEWS_TIMEOUT;
 use crate::shell::transaction::steps::origin::ChildCall;
 use crate::types::error::{Error, ErrorKind};
-use crate::types::retry::{JobOutcome, RetryPolicy};
+use crate::types::retry::{GiveUp, JobOutcome, RetryPolicy};
 use crate::wire::{Call, SERVICE};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -115,9 +115,10 @@ impl<T: EntityState> Job<T> {
         Ok(())
     }
 
-    /// A step whose result is the outcome of another job, of any entity. Several can run at once.
+    /// A step that returns the outcome of another job, of any entity. Several can run at once.
     ///
-    /// This job holds no task meanwhile, and the end of the other wakes it.
+    /// This job holds no task meanwhile, and the end of the other wakes it. If the other has failed and this job then returns an error,
+    /// its next attempt asks again.
     ///
     /// # Errors
     ///
@@ -137,12 +138,17 @@ impl<T: EntityState> Job<T> {
                 .await?
             {
                 JobOutcome::Running => Err(BoxError::from(NotYet)),
+                // A result would be stored for good. An error is stored only if the job goes on (rule W36).
+                JobOutcome::Failed(reason) => Err(GiveUp::new(reason).into()),
                 outcome => Ok(outcome),
             }
         };
         let policy = RetryPolicy::default().max_backoff(MAX_POLL_INTERVAL);
         let mut options = StepOptions::new().policy(policy);
         options.child = Some(Box::new(ChildCall::watching(kind, key.clone(), job)));
-        self.run.step(name, None, Some(options), ask).await
+        match self.run.step(name, None, Some(options), ask).await {
+            Err(error) if error.is::<GiveUp>() => Ok(JobOutcome::Failed(error.to_string())),
+            outcome => outcome,
+        }
     }
 }

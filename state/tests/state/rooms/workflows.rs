@@ -489,6 +489,32 @@ fn w36_the_end_of_a_job_wakes_those_that_wait_for_it_without_polling() {
     });
 }
 
+#[test]
+fn w36_a_job_that_fails_with_the_one_that_it_awaits_continues_once_that_has_succeeded() {
+    on_both_stores(async |world| {
+        program(async |job| {
+            if job.key() == "a" {
+                let result = job.wait_for::<u64>("go", SECOND).await?;
+                let result = result.ok_or(GiveUp::new("no stock"))?;
+                return Ok(job.set_result(&result).await?);
+            }
+            let outcome = job.wait_for_job::<u64>("join", "room", "a", "order");
+            match outcome.await? {
+                JobOutcome::Failed(reason) => fail("failed", format!("a: {reason}")).await,
+                outcome => outside(format!("{outcome:?}"), ()).await,
+            }
+        });
+        world.order().await;
+        let waiter = world.change("w", async |mut room| room.start_job("order"));
+        waiter.await;
+        assert_eq!(effects(1).await, ["failed"]);
+        world.order().await;
+        world.signal("go", 7).await;
+        sleep(70_000).await;
+        assert_eq!(effects(2).await.pop().unwrap(), "Succeeded(7)");
+    });
+}
+
 /// In the backup the job waits for `late`. The signal `early` is among its own rows, where release 0.1.2 stored signals.
 #[test]
 fn a_job_that_waits_during_an_upgrade_keeps_its_signals() {
