@@ -1,6 +1,6 @@
 """Builds this platform's wheels and npm packages, and installs them by name. It also runs on macOS.
 
-The counter of each package's README must then count on after a kill of all nodes.
+The shop of each package's README must then keep its cart through a kill of all nodes.
 """
 
 import os
@@ -11,22 +11,22 @@ from ..arguments import absolute, parser_of, require_program
 from ..commands import expect, output, run
 from ..folders import scratch_folder, write_files
 from ..project import SUITES, TOOL
-from ..site.blocks import block_beginning
+from ..site.blocks import blocks
 from . import registry
 from .stage import stage
 
 # `funk dev` sets the variables.
-COUNTER_TEST = """
+SHOP_TEST = """
         set -e
         post() { curl --silent --show-error --fail --noproxy "*" --max-time 120 --request POST "$@"; }
-        [ "$(post --retry 5 --header "Idempotency-Key: a" "$FUNK_URL/counters/ann")" = 1 ]
+        [ "$(post --retry 5 --header "Idempotency-Key: a" --data figs "$FUNK_URL/carts/ann")" = '{"items":["figs"]}' ]
         post --output /dev/null "$FUNK_CONSOLE/nodes/all/kill"
         post --output /dev/null "$FUNK_CONSOLE/nodes/all/restart"
-        [ "$(post --retry 5 --header "Idempotency-Key: b" "$FUNK_URL/counters/ann")" = 2 ]"""
+        [ "$(post --retry 5 --header "Idempotency-Key: b" --data tea "$FUNK_URL/carts/ann")" = '{"items":["figs","tea"]}' ]"""
 
 
-def run_counter(project: Path, funk: str, *command: str) -> None:
-    run(project / funk, "dev", "--http", "127.0.0.1:0", "--shards", "16", "--test", COUNTER_TEST, "--", *command, cwd=project)
+def run_shop(project: Path, funk: str, *command: str) -> None:
+    run(project / funk, "dev", "--http", "127.0.0.1:0", "--shards", "16", "--test", SHOP_TEST, "--", *command, cwd=project)
 
 
 def expect_installed(program: Path, project: Path, pattern: str) -> None:
@@ -35,7 +35,7 @@ def expect_installed(program: Path, project: Path, pattern: str) -> None:
 
 
 def try_wheels(program: Path, sdk: Path, packages: Path, project: Path) -> None:
-    write_files(project, {"counter.py": block_beginning(sdk / "README.md", "# counter.py")})
+    write_files(project, {"shop.py": blocks(sdk / "README.md", "python")[0]})
     run("python3", "-m", "venv", "venv", cwd=project)
     pip = project / "venv/bin/pip"
     wheel = (pip, "wheel", "--quiet", "--no-deps", "--wheel-dir", packages, sdk)
@@ -45,7 +45,7 @@ def try_wheels(program: Path, sdk: Path, packages: Path, project: Path) -> None:
     run(pip, "install", "--quiet", "--no-index", "--no-deps", "--find-links", packages, "funk-cluster", cwd=project)
     run(pip, "install", "--quiet", "funk-cluster", "fastapi", "uvicorn", cwd=project)
     expect_installed(program, project, "venv/bin/funk")
-    run_counter(project, "venv/bin/funk", "venv/bin/uvicorn", "counter:app", "--port", "{port}", "--log-level", "warning")
+    run_shop(project, "venv/bin/funk", "venv/bin/uvicorn", "shop:app", "--port", "{port}", "--log-level", "warning")
 
 
 def install_from_local_npm(packages: Path, project: Path) -> None:
@@ -62,13 +62,13 @@ def install_from_local_npm(packages: Path, project: Path) -> None:
 
 
 def try_npm_packages(program: Path, sdk: Path, packages: Path, project: Path) -> None:
-    write_files(project, {"package.json": "{}\n", "counter.mjs": block_beginning(sdk / "README.md", "// counter.mjs")})
+    write_files(project, {"package.json": "{}\n", "shop.mjs": blocks(sdk / "README.md", "js")[0]})
     run("node", sdk / "pack.mjs", program, packages, cwd=project)
     run("npm", "install", "express@5", cwd=project)
     install_from_local_npm(packages, project)
     expect_installed(program, project, "node_modules/funk-cluster-*/funk")
     run("node", SUITES / "release/installed.test.mjs", cwd=project)
-    run_counter(project, "node_modules/.bin/funk", "node", "counter.mjs")
+    run_shop(project, "node_modules/.bin/funk", "node", "shop.mjs")
 
 
 def main() -> None:

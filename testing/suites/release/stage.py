@@ -12,10 +12,15 @@ from pathlib import Path
 
 from ..arguments import parser_of
 from ..project import ROOT, workspace_version
+from ..site.blocks import blocks
 
 # The repository's page, for packages that are only tried.
 EXAMPLE_URL = "https://example.org/funk"
-INSTALL_COMMANDS = {"python": "pip install funk-cluster fastapi uvicorn", "typescript": "npm install funk-cluster express@5"}
+# For each SDK: the command that installs it, and the language and the file of the shop.
+SDKS = {
+    "python": ("pip install funk-cluster fastapi uvicorn", "python", "shop.py"),
+    "typescript": ("npm install funk-cluster express@5", "js", "shop.mjs"),
+}
 
 
 def replace(path: Path, old: str, new: str) -> None:
@@ -54,7 +59,7 @@ def add_metadata(copy: Path, url: str) -> None:
 
 
 def rewrite_readmes(copy: Path, url: str) -> None:
-    """The repository's README is about a clone. The crates get its introduction and its service, and each SDK the start of its tutorial."""
+    """The repository's README is about a clone. The crates get its introduction and its service, and each SDK the shop of *Getting started*."""
     version = workspace_version()
     files = f"{url}/blob/v{version}/"
     readme = copy / "README.md"
@@ -64,10 +69,11 @@ def rewrite_readmes(copy: Path, url: str) -> None:
     text = "\n\n".join([*introduction, re.sub(r" +#.*", "", manifest), program, "See [the manual](docs/README.md).\n"])
     readme.write_text(text.replace("](docs/", f"]({files}docs/"))
     replace(readme, 'path = "../funk/cluster"', f'version = "{version}"')
-    for sdk, install in INSTALL_COMMANDS.items():
-        tutorial = (copy / f"docs/learning/{sdk}.md").read_text().partition("## Quick start")[2]
-        _, counter, start = re.findall(r"```\w+\n.*?\n```", tutorial, re.DOTALL)[:3]
-        replace(copy / "sdk" / sdk / "README.md", "\nLicensed", f"\n```sh\n{install}\n```\n\n{counter}\n\n{start}\n\nLicensed")
+    guide = copy / "docs/learning/getting-started.md"
+    for sdk, (install, language, file) in SDKS.items():
+        start = next(block for block in blocks(guide, "sh") if "funk dev" in block and ("node " in block) == (language == "js"))
+        shop = f"Save this as `{file}`:\n\n```{language}\n{blocks(guide, language)[0]}```"
+        replace(copy / "sdk" / sdk / "README.md", "\nLicensed", f"\n```sh\n{install}\n```\n\n{shop}\n\nStart three nodes:\n\n```sh\n{start}```\n\nLicensed")
         replace(copy / "sdk" / sdk / "README.md", "](../../", f"]({files}")
     for page in (readme, *copy.glob("sdk/*/README.md")):
         page.write_text(re.sub(r"From the root of the repository.*\n\n", "", page.read_text()))
