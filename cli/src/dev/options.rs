@@ -62,7 +62,7 @@ pub(crate) struct DevArgs {
     /// TCP address or port for HTTP clients; port 0 picks a free one (default: 127.0.0.1:8080)
     #[arg(long, value_name = "ADDR", value_parser = host_port_or_port)]
     http: Option<HostPort>,
-    /// TCP address or port of the console, which shows all state and has no login
+    /// TCP address or port of the console, which shows all state to those who have its URL
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0", value_parser = host_port_or_port)]
     pub(super) console: HostPort,
     /// Run this shell command with FUNK_URL and FUNK_CONSOLE once all nodes serve, and exit with its status

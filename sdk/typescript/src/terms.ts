@@ -1,4 +1,4 @@
-// Values as bytes that sort like them. "Terms" in docs/building/queries.md specifies these for all languages.
+// Values as bytes that sort like them. "Encoding of terms" in docs/internals/indexes.md specifies these for all languages.
 import { types } from 'node:util';
 
 // The empty tuple makes TypeScript infer tuples.

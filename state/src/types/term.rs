@@ -1,4 +1,4 @@
-//! [`Term`]: a value as bytes that sort like it. "Terms" in `docs/building/queries.md` specifies them for all languages.
+//! [`Term`]: a value as bytes that sort like it. "Encoding of terms" in `docs/internals/indexes.md` specifies them for all languages.
 
 use bytes::Bytes;
 use serde::Serialize;

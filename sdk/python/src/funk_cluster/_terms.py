@@ -1,4 +1,4 @@
-"""Values as bytes that sort like them. "Terms" in docs/building/queries.md specifies them for all languages."""
+"""Values as bytes that sort like them. "Encoding of terms" in docs/internals/indexes.md specifies them for all languages."""
 
 import math
 import struct
