@@ -28,14 +28,17 @@ async fn help(job: Job<()>, task: Task) -> Result<String, BoxError> {
         job.sleep("pause", pause).await?;
     }
     match task.end.as_deref() {
-        Some("give_up") => return Err(GiveUp::new("the child gives up").into()),
+        Some(end @ ("give_up" | "keep")) => return Err(GiveUp::new(end).into()),
         Some("hang") => _ = job.wait_for::<()>("nothing", Duration::MAX).await?,
         _ => {}
     }
     Ok(token)
 }
 
-async fn undo(job: Job<()>, _reason: String) -> Result<(), BoxError> {
+async fn undo(job: Job<()>, reason: String) -> Result<(), BoxError> {
+    if reason == "keep" {
+        return Ok(job.keep_steps().await?);
+    }
     let Node { world, .. } = job.dependency();
     let token: Option<String> = job.result("token").await?;
     world.note(job.key(), "undone", json!({ "token": token }));

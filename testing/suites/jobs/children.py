@@ -3,7 +3,7 @@
 from collections import defaultdict
 
 from .history import Call, History, require
-from .scenario import Json, all_operations, operations
+from .scenario import ENDLESS, Json, all_operations, operations
 
 # The value that an interpreter logs when it has handled the failure of a child.
 FAILED = "failed"
@@ -51,11 +51,11 @@ class Children:
             require(is_undone, "children", f"the parent of {name} has its failure, but that child has not compensated")
 
     def orphans(self, scope: str | None) -> list[str]:
-        """The children that hang, although they have lost their race, or the entity's job is no longer their parent."""
+        """The endless children that have not compensated, although they have lost their race, or the entity's job is no longer their parent."""
         orphans = []
         for (parent, name), calls in self.calls.items():
             call, child = calls[-1]
             is_decided = call.outcome and not ("error" in call.outcome and call.name in self.unmarked_races)
-            if child.get("end") == "hang" and self.started[parent, name].keys() - self.undone.keys() and (parent != scope or is_decided):
+            if child.get("end") in ENDLESS and self.started[parent, name].keys() - self.undone.keys() and (parent != scope or is_decided):
                 orphans.append(name)
         return orphans

@@ -5,7 +5,7 @@ import random
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .scenario import DEPLOY, KINDS, LIMITS, RELEASES, UNBOUNDED, Block, Json, Released, all_operations, comes_to_rest, may_hang_for_ever, operations
+from .scenario import DEPLOY, ENDLESS, KINDS, LIMITS, RELEASES, UNBOUNDED, Block, Json, Released, all_operations, comes_to_rest, may_hang_for_ever, operations
 
 T = TypeVar("T")
 
@@ -90,12 +90,12 @@ class Generator:
         # W26 checks no edit after an error. The handler of a failure starts a failed child anew in each attempt.
         if self.may_edit or self.is_in_handler:
             return child
-        end = self.pick({"return": 3, "give_up": 1, "hang": 1})
-        return child | {"end": end} | ({"deadline": self.random.choice(TIMEOUTS)} if end == "hang" or self.chance(0.3) else {})
+        end = self.pick({"return": 3, "give_up": 1} | dict.fromkeys(ENDLESS, 0.7))
+        return child | {"end": end} | ({"deadline": self.random.choice(TIMEOUTS)} if end in ENDLESS or self.chance(0.3) else {})
 
     def racing_children(self) -> Block:
         count = 0 if self.released.owner or self.released.sdk else self.pick({0: 6, 1: 3, 2: 1})
-        return [{"op": "child", "name": self.name("c"), "end": self.random.choice(("return", "hang")), **self.timeout(0.6)} for _ in range(count)]
+        return [{"op": "child", "name": self.name("c"), "end": self.random.choice(("return", "return", *ENDLESS)), **self.timeout(0.6)} for _ in range(count)]
 
     def add(self, counter: Json) -> Json:
         return {"op": "effect", "name": self.name("e"), "how": "add", **counter, **({"commits": True} if self.chance(0.25) else {})}

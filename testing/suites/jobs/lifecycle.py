@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from .history import Attempt, Call, History, Violation
-from .scenario import KINDS, WAITS, Json, Released
+from .scenario import ENDLESS, KINDS, WAITS, Json, Released
 
 # The events that concern this model, apart from those of waits.
 TYPES = ("order", "refused", "operator", "upgraded", "unread", "open", "restart", "write", "effect", "raise", "return")
@@ -328,7 +328,7 @@ class Lifecycle:
     def _blocks(self, state: State, call: Call) -> bool:
         """Whether nothing but a further order can end this wait."""
         hanging = {each.step["name"] for each in call.tries if each.how == "hang" and "timeout" not in each.step}
-        hanging |= {child["name"] for child in call.children if child.get("end") == "hang"}
+        hanging |= {child["name"] for child in call.children if child.get("end") in ENDLESS}
         is_open = not any(decision[:3] == _identity(call) for decision in state.decisions)
         winners = {decision.winner for after in _decide(state, call) for decision in after.decisions - state.decisions}
         return is_open and winners <= hanging

@@ -21,7 +21,8 @@ Two operations with the same `edit` stand for each other in the two releases: a 
   update     `name` and `tries`, for `update_once`
   restart    `name`. An `update_once` that starts the job anew, once for each key
   child      `name`. It runs a job of the kind `helper` with the same key, which sleeps for `timeout` if it has that.
-             That job then returns, unless its `end` is `give_up` or `hang`. It is aborted at its `deadline`. The parent handles a failure
+             That job then returns, unless its `end` is `give_up`, `hang`, or `keep` to fail and be kept. It is aborted at its `deadline`.
+             The parent handles a failure
   sleep      `name` and `timeout`
   wait       `name` of a signal, `timeout`, and `otherwise`: the operations that follow a timeout
   event      the same for the next event
@@ -67,6 +68,8 @@ RELEASES = (1, 2)
 WAITS = ("sleep", "wait", "event", "race")
 DEPLOY = ["deploy"]
 THROWS = ("throw", "time_out", "cancel")
+# A child with such an `end` stays until it is aborted.
+ENDLESS = ("hang", "keep")
 # What `migrate` appends to a result, before the version that it was given.
 MIGRATED = "<"
 UNBOUNDED = "unbounded"
@@ -164,7 +167,7 @@ def _block_ends(block: Block, is_caught: bool, has_limit: bool, may_fail: bool) 
             case "sleep":
                 return "timeout" in operation
             case "child":
-                return operation.get("end") != "hang" or "deadline" in operation
+                return operation.get("end") not in ENDLESS or "deadline" in operation
             case "race":
                 # Such a try would keep its place from all other jobs.
                 if any(step.get("limit", UNBOUNDED) != UNBOUNDED and may_hang_for_ever(step, operation) for step in operation.get("steps", [])):

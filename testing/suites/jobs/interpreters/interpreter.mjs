@@ -31,12 +31,12 @@ banks.on(Statement, async (bank) => (await bank.get()) ?? []);
 const helpers = new Kind('helper').job('help', async (job, { scope, name, timeout, end }) => {
   const token = await job.step('token', newToken);
   note(job, 'child', { scope, name, token });
-  if (timeout) await job.sleep('pause', timeout);
-  if (end === 'give_up') throw new GiveUp('the child gives up');
+  if (timeout) await job.sleep('pause', { after: timeout });
+  if (end === 'give_up' || end === 'keep') throw new GiveUp(end);
   if (end === 'hang') await job.waitFor('nothing');
   return token;
 });
-helpers.onJobFailed(async (job) => note(job, 'undone', { token: await job.result('token') }));
+helpers.onJobFailed(async (job, reason) => (reason === 'keep' ? job.keepSteps() : note(job, 'undone', { token: await job.result('token') })));
 
 class Declined extends Error {
   // No stored copy can have this.

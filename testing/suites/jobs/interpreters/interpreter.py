@@ -462,15 +462,18 @@ async def run_child(job: AsyncJob, argument: Json) -> str:
     note(job, "child", scope=argument["scope"], name=argument["name"], token=token)
     if "timeout" in argument:
         await job.sleep("pause", argument["timeout"])
-    if argument.get("end") == "give_up":
-        raise GiveUp("the child gives up")
+    if argument.get("end") in ("give_up", "keep"):
+        raise GiveUp(argument["end"])
     if argument.get("end") == "hang":
         await job.wait_for("nothing")
     return token
 
 
-async def undo_child(job: AsyncJob, _: str) -> None:
-    note(job, "undone", token=await job.result("token"))
+async def undo_child(job: AsyncJob, reason: str) -> None:
+    if reason == "keep":
+        await job.keep_steps()
+    else:
+        note(job, "undone", token=await job.result("token"))
 
 
 async def compensate(job: AsyncJob, reason: str) -> None:
