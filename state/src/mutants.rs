@@ -547,6 +547,8 @@ funk::declare_mutants! {
     ChildOutlivesParent = "child-outlives-parent",
     /// A child goes on after its parent has handled the error that has decided their race (rule W35).
     ChildOutlivesFailedRace = "child-outlives-failed-race",
+    /// A kept child stays as it is when it is aborted (rule W35).
+    KeptChildIgnoresAbort = "kept-child-ignores-abort",
     /// A child that has lost its race is not aborted (rule W35).
     LostChildGoesOn = "lost-child-goes-on",
     /// The deletion of an entity tells neither the parents nor the children of its jobs (rule W35).

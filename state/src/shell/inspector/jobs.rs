@@ -109,20 +109,24 @@ impl Inspector {
             let is_waiting = report.wait.is_some();
             if let Some(wait) = &mut report.wait {
                 let row = wait_row(&wait.name);
-                match reader.job_json::<Deadline>(name, &row).await? {
-                    Some(Deadline {
-                        sources, beside, ..
-                    }) if sources.len() + beside.len() > 0 => {
-                        let own = wait.takes_signal.then_some(&*wait.name).into_iter();
-                        let names = own.chain(sources.iter().chain(&beside).map(Source::name));
-                        wait.name = Vec::from_iter(names.take(MAX_RACE_SOURCES)).join(" or ");
-                        wait.takes_signal = true;
-                    }
-                    // Only steps are pending, so this is no sleep.
-                    None if !report.tickets.is_empty() || report.relatives.open > 0 => {
-                        report.wait = None
-                    }
-                    _ => {}
+                let deadline = reader.job_json::<Deadline>(name, &row).await?;
+                let is_sleep = deadline.as_ref().is_some_and(|it| it.sources.is_empty());
+                let Deadline {
+                    sources, beside, ..
+                } = deadline.unwrap_or_default();
+                let signals = sources
+                    .iter()
+                    .chain(&beside)
+                    .filter(|it| !matches!(it, Source::Step(_)));
+                let names = Vec::from_iter(signals.map(Source::name));
+                if !names.is_empty() {
+                    let own = wait.takes_signal.then_some(&*wait.name).into_iter();
+                    wait.name =
+                        Vec::from_iter(own.chain(names).take(MAX_RACE_SOURCES)).join(" or ");
+                    wait.takes_signal = true;
+                } else if !is_sleep && (!report.tickets.is_empty() || report.relatives.open > 0) {
+                    // Only steps are pending.
+                    report.wait = None;
                 }
             }
             if is_waiting

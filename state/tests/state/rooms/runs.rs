@@ -111,10 +111,10 @@ async fn tree(job: Job<Room>, own: Node) -> Result<u64, BoxError> {
     }
 }
 
-/// A job that needs a value is left alone, so it is kept.
+/// A job that has failed for lack of a value is left alone, so it is kept.
 async fn undo(job: Job<Room>, reason: String) -> Result<(), BoxError> {
     match job.argument::<Node>() {
-        Ok(own) if job.name() == "tree" && own.end != End::NeedsValue => {
+        Ok(own) if job.name() == "tree" && !reason.ends_with("no value") => {
             effect(reason);
             post_once(&job, "undo", UNDONE + own.id).await
         }
@@ -501,7 +501,11 @@ fn w35_a_child_that_loses_its_race_compensates_and_can_start_anew() {
     simulate(async {
         let kind = || kind().function(TREE, tree).function(RACING, racing);
         let world = World::with(move || Entities::builder().kind(kind().on_job_failed(undo))).await;
-        let winners = world.client.run(RACING, "a", &()).timeout(TIMEOUT).await;
+        let id = world.client.run(RACING, "a", &()).start().await.unwrap();
+        sleep(8_000).await;
+        let waiting = world.jobs_in("a").await.remove(0);
+        assert_eq!((waiting.signal, waiting.children.len()), (None, 1));
+        let winners = world.client.run_result(RACING, "a", &id, TIMEOUT).await;
         assert_eq!(winners.unwrap(), ["nobody", "child"]);
         assert_eq!(world.peek("b").await.1, [2, UNDONE + 2, 2]);
     });
@@ -596,17 +600,40 @@ fn w34_a_run_has_the_name_of_its_function_and_restarts_itself_by_it() {
 }
 
 #[test]
-fn w35_the_timeout_of_a_kept_child_ends_the_wait_and_leaves_the_child_to_the_operator() {
-    simulate(async {
-        let world = World::with(functions).await;
+fn w35_a_kept_child_compensates_when_it_is_aborted() {
+    on_both_stores(async |world| {
         let child = Node {
             timeout_ms: Some(10_000),
             ..needing_value(node(2, "b"))
         };
-        let failure = reason(run(&world.client, &node(1, "a").with([child])).await);
+        let parent = node(1, "a").with([child, needing_value(node(3, "c"))]);
+        let failure = reason(run(&world.client, &parent).await);
         assert!(failure.ends_with("timed out after 10s"), "{failure}");
+        sleep(10_000).await;
+        let posts = world.sorted_posts(&["b", "c"]).await;
+        assert_eq!(posts, [2, 3, UNDONE + 2, UNDONE + 3]);
         let kept = world.client.failed_jobs(Some("tree"), Some("room"));
-        assert_eq!(kept.try_collect::<Vec<_>>().await.unwrap().len(), 1);
+        assert!(kept.try_collect::<Vec<_>>().await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn w35_a_child_that_is_kept_after_its_abort_leaves_its_parent() {
+    simulate(async {
+        let keep = async |job: Job<Room>, _| Ok(job.keep_steps().await?);
+        let kind = move || kind().function(TREE, tree).on_job_failed(keep);
+        let world = World::with(move || Entities::builder().kind(kind())).await;
+        let child = Node {
+            timeout_ms: Some(10_000),
+            ..needing_value(node(2, "b"))
+        };
+        world.start_tree(&node(1, "a").with([child])).await;
+        sleep(30_000).await;
+        for key in ["a", "b"] {
+            let (kept, _) = world.client.ended_jobs_of("room", key).await.unwrap();
+            assert!(kept[0].failure.ends_with("timed out after 10s"), "{kept:?}");
+            assert!(kept[0].parent.is_none());
+        }
     });
 }
 

@@ -206,7 +206,7 @@ impl Steps<'_> {
                 }
                 self.keep_job(job).await?;
                 self.note_end_for_watchers(job)?;
-                Box::pin(self.leave_parent_if_aborted(job)).await?;
+                Box::pin(self.abort_if_kept(job)).await?;
             }
             Action::Resume => self.restore_job(job).await?,
             Action::Compensate => unreachable!("`fail_job` has the reason"),

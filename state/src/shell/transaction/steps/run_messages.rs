@@ -104,7 +104,7 @@ impl Steps<'_> {
         self.fail_job(job, &reason).await?;
         run.aborted = Some(reason);
         self.put_run(job, &run)?;
-        self.leave_parent_if_aborted(job).await
+        self.abort_if_kept(job).await
     }
 
     async fn forget_run(&mut self, job: &str, token: u64) -> Result<(), Error> {

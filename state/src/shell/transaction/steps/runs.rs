@@ -116,15 +116,19 @@ impl Steps<'_> {
         self.begin_run(job, &run)
     }
 
-    /// A child that is kept stays for the operator. If it is also aborted, as by its timeout, its parent must not wait for that.
-    pub(super) async fn leave_parent_if_aborted(&mut self, job: &str) -> Result<(), Error> {
-        let is_kept = self.writer.content.head().kept.contains_key(job);
-        let Some(mut run) = self.view().run(job).await?.filter(|_| is_kept) else {
+    /// Hands the abort of a kept child to the handler of its failure. If that keeps the child again, its parent must not wait for it.
+    pub(super) async fn abort_if_kept(&mut self, job: &str) -> Result<(), Error> {
+        let Some(kept) = self.writer.content.head().kept.get(job).cloned() else {
             return Ok(());
         };
+        let mut run = self.view().run(job).await?.unwrap_or_default();
         let (Some(reason), Some(parent)) = (run.aborted.take(), run.parent.take()) else {
             return Ok(());
         };
+        if kept.reason != reason && !mutated(Mutant::KeptChildIgnoresAbort) {
+            self.resume_job(job).await?;
+            return self.fail_job(job, &reason).await.map(drop);
+        }
         self.put_run(job, &run)?;
         self.send_end(parent, run.token, Err(reason))
     }
