@@ -124,7 +124,7 @@ visit('a tab switches the whole page, and other pages remember it', 'docs/learni
   assert.doesNotMatch(await shownCode(page), /funk dev/);
   await tab(page, 'Python').click();
   assert.deepEqual(await selectedTabs(page), Array(5).fill('Python'));
-  assert.match(await shownCode(page), /pip install.*FastAPI.*uvicorn.*8090.*8080/s);
+  assert.match(await shownCode(page), /pip install.*FastAPI.*8090.*uvicorn.*8080/s);
   assert.doesNotMatch(await shownCode(page), /axum|express|8081/);
   await see(tab(page, 'Python'), 'tabs');
   for (const chapter of ['calls', 'queries', 'rooms', 'sdks', 'steps']) {
