@@ -116,23 +116,6 @@ impl Steps<'_> {
         self.begin_run(job, &run)
     }
 
-    /// Hands the abort of a kept child to the handler of its failure. If that keeps the child again, its parent must not wait for it.
-    pub(super) async fn abort_if_kept(&mut self, job: &str) -> Result<(), Error> {
-        let Some(kept) = self.writer.content.head().kept.get(job).cloned() else {
-            return Ok(());
-        };
-        let mut run = self.view().run(job).await?.unwrap_or_default();
-        let (Some(reason), Some(parent)) = (run.aborted.take(), run.parent.take()) else {
-            return Ok(());
-        };
-        if kept.reason != reason && !mutated(Mutant::KeptChildIgnoresAbort) {
-            self.resume_job(job).await?;
-            return self.fail_job(job, &reason).await.map(drop);
-        }
-        self.put_run(job, &run)?;
-        self.send_end(parent, run.token, Err(reason))
-    }
-
     pub(super) fn send_end(
         &mut self,
         parent: Parent,
