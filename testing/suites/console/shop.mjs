@@ -78,6 +78,7 @@ async function writeNote(note, body) {
 const STAGES = {
   wait: (job, name) => job.waitFor(name, { after: DAY }),
   step: (job, name) => job.step(name, () => name),
+  child: (job, name) => job.run(name, invoices, name, 'collect'),
   fail: (job, name, error) => job.step(name, () => fail(error.replace('KEY', job.key), 'today'), { attempts: 1 }),
   gate: (job, name) => job.step(name, () => existsSync(`${FOLDER}/${name} ${job.key}`) || fail('the gate is', 'closed'), { backoff: 1, maxBackoff: 1 }),
 };

@@ -198,3 +198,15 @@ use('a URL with an old token leaves the good one in place', settings.reader, asy
   await page.locator('main h1, #banner p').first().waitFor();
   assert.equal(await page.locator('#banner').textContent(), '');
 });
+
+use('the command and the page lead from a parent to its child, and back', settings.reader, async (page) => {
+  await post('parcel', 'family', [['child', 'customs']]);
+  await until('the child', async () => /invoice customs .*is a child of parcel family/.test(await state('jobs', '--kind', 'invoice')));
+  await until('the parent', async () => /family "deliver" .*waits for its child invoice customs/.test(await state('jobs', '--kind', 'parcel')));
+  await page.load('entity', { kind: 'parcel', key: 'family' });
+  await follow(page.locator('p', { hasText: 'It waits for 1 child' }), /customs/);
+  await follow(page.locator('p', { hasText: 'It is a child of' }), /family/);
+  await sees(page, 'main h1', 'family');
+  await state('cancel', 'parcel', 'family', '--job', 'deliver');
+  await until('the abort of the child', async () => !(await state('jobs', '--kind', 'invoice')).includes('customs'));
+});
