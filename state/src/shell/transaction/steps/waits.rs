@@ -310,7 +310,7 @@ impl Steps<'_> {
             takes_signal: false,
             until_ms: crate::later(begun.retry_ms, Default::default()),
         });
-        // Rule W1: a restore would give the job other ids after this wait than it has had.
+        // Rule W1: the wait changes the job's id, so the seed is stored now. Otherwise a restore would change the ids of its steps.
         if !mutated(Mutant::WaitingJobGetsNewSeed) {
             self.seed(attempt).await?;
         }
