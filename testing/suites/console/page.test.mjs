@@ -81,7 +81,7 @@ use('a cancellation asks first, and affects one job', settings.writer, async (pa
   await page.reload();
   await press(page, 'Cancel…');
   await press(dialogOf(page), 'Cancel the job');
-  await page.locator('.timeline').waitFor({ state: 'detached' });
+  await page.locator(':not(.finished) > .timeline').waitFor({ state: 'detached' });
   await page.visit('jobs', { state: 'waiting' });
   await sees(page, '#groups', '2 jobs');
 });
