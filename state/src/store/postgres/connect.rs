@@ -20,6 +20,8 @@ type Connected = (Client, Connection, Canceller);
 
 const TLS_HINT: &str = "; a server beyond this machine needs TLS. Switch that on in the server, or add sslmode=disable to the URL to send \
                         passwords and entities unencrypted";
+const CERTIFICATE_HINT: &str = "; a server beyond this machine must prove its identity. Name its CA with sslrootcert=FILE in the URL, \
+                                or add sslmode=require to encrypt without that proof";
 
 pub(super) struct Connector {
     settings: Arc<Settings>,
@@ -113,7 +115,7 @@ impl Connector {
             #[cfg(unix)]
             Address::Unix(_) => config.ssl_mode(SslMode::Disable),
         };
-        let needs_tls = matches!(address, Address::Tcp(address) if self.settings.tls.is_required_for(address.ip()));
+        let needs_tls = needs_tls(&self.settings, address);
         if needs_tls {
             config.ssl_mode(SslMode::Require);
         }
@@ -138,6 +140,9 @@ impl Connector {
             {
                 text + TLS_HINT
             }
+            text if needs_tls && text.contains("invalid peer certificate") => {
+                text + CERTIFICATE_HINT
+            }
             text => text,
         })?;
         let canceller = Canceller {
@@ -148,6 +153,10 @@ impl Connector {
         };
         Ok((client, connection, canceller))
     }
+}
+
+fn needs_tls(settings: &Settings, address: &Address) -> bool {
+    matches!(address, Address::Tcp(address) if settings.tls.is_required_for(address.ip()))
 }
 
 impl Login {
@@ -173,7 +182,7 @@ impl Login {
                 Err(error) => password_hint = format!("; PGPASSWORD is not set, and {error}"),
             }
         }
-        let addresses = match host.address {
+        let addresses: Vec<_> = match host.address {
             Some(address) => vec![Address::Tcp(SocketAddr::new(address, host.port))],
             #[cfg(unix)]
             None if host.name.starts_with('/') => vec![Address::Unix(format!(
@@ -190,7 +199,7 @@ impl Login {
         };
         let tls = settings
             .tls
-            .connector()
+            .connector(addresses.iter().any(|address| needs_tls(settings, address)))
             .map_err(|error| error.to_string())?;
         Ok(Self {
             config,

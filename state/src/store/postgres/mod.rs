@@ -126,7 +126,7 @@ impl PostgresStore {
     /// Creates a store for a URL such as `postgres://user:password@host/database?sslmode=verify-full`. Connects on first use.
     ///
     /// As in psql, the `PG*` environment variables and libpq's files supply what the URL omits. The parameter `schema` selects the
-    /// schema of the tables. Without `sslmode`, a server beyond this machine needs TLS. `docs/operating/postgresql.md` has the details.
+    /// schema of the tables. Without `sslmode`, a server beyond this machine needs TLS and a trusted certificate. `docs/operating/postgresql.md` has the details.
     ///
     /// # Errors
     ///
@@ -140,7 +140,7 @@ impl PostgresStore {
             Some(value.to_string_lossy().into_owned())
         };
         let settings = Settings::new(url, &variables)?;
-        settings.tls.connector()?;
+        settings.tls.connector(false)?;
         Ok(Self {
             configured_schema: settings.schema.clone(),
             opened_schema: OnceLock::new(),

@@ -109,14 +109,16 @@ impl Tls {
     }
 
     /// Reads the files. Each connection does so again, because certificates are rotated.
-    pub(super) fn connector(&self) -> Result<MakeRustlsConnect, Error> {
+    ///
+    /// If TLS [`is_required`](Self::is_required_for) by default and there is no CA file, the system's CAs verify the server.
+    pub(super) fn connector(&self, is_required: bool) -> Result<MakeRustlsConnect, Error> {
         let provider = Arc::new(ring::default_provider());
+        let uses_system = is_required && self.ca_file.is_none();
         let verifier = Verifier {
-            trust: self
-                .verifies_chain
+            trust: (self.verifies_chain || uses_system)
                 .then(|| trust(self.ca_file.as_deref()))
                 .transpose()?,
-            verifies_name: self.verifies_name,
+            verifies_name: self.verifies_name || uses_system,
             algorithms: provider.signature_verification_algorithms,
         };
         let config = ClientConfig::builder_with_provider(provider.clone())

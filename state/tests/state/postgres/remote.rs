@@ -36,7 +36,7 @@ fn run_in_namespace() {
 }
 
 #[tokio::test]
-async fn a_server_beyond_this_machine_needs_tls_unless_sslmode_is_given() {
+async fn a_server_beyond_this_machine_needs_trusted_tls_unless_sslmode_is_given() {
     if std::env::var_os(IS_INSIDE).is_none() {
         return run_in_namespace();
     }
@@ -72,10 +72,17 @@ async fn a_server_beyond_this_machine_needs_tls_unless_sslmode_is_given() {
 
     postgres.crash();
     postgres.start(&["-h", "*", "-c", "ssl=on"]);
-    let _store = open(&remote).await.unwrap();
+    let error = open(&remote).await.unwrap_err();
+    assert!(error.contains("sslrootcert=FILE"), "{error}");
+    let trusted = format!(
+        "{remote}?sslrootcert={}",
+        postgres.dir.join("data/server.crt").display()
+    );
+    let _store = open(&trusted).await.unwrap();
     assert_ne!(count_remote(true).await, "0");
+    open(&format!("{remote}?sslmode=require")).await.unwrap();
     // Unlike with `prefer`, a login that is only allowed in plain text fails.
-    let plain_only = format!("{remote}?dbname=template1");
-    assert_refused(&plain_only).await;
-    open(&format!("{plain_only}&sslmode=prefer")).await.unwrap();
+    assert_refused(&format!("{trusted}&dbname=template1")).await;
+    let plain_only = format!("{remote}?dbname=template1&sslmode=prefer");
+    open(&plain_only).await.unwrap();
 }
