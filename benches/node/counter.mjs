@@ -1,13 +1,16 @@
 // The benchmark's counters: in funk, or in a locked row of PostgreSQL if DATABASE_URL is set. Run `npm run setup` first.
 import { createServer } from 'node:http';
 import pg from 'pg';
-import { nodeHandler } from '../../sdk/typescript/dist/index.js';
+import { Kind } from '../../sdk/typescript/dist/index.js';
 
 const PREFIX = '/counters/';
 const POOL_SIZE = 8;
 
+const keyOf = (request) => request.url.slice(PREFIX.length);
+
 function inFunk() {
-  return nodeHandler(async (counter, request, response) => {
+  // `proxy` is the kind of a route that names none.
+  return new Kind('proxy').nodeHandler(keyOf, async (counter, request, response) => {
     const count = request.method === 'POST' ? await counter.update((count = 0) => count + 1) : await counter.get();
     response.end(String(count ?? 0));
   });
@@ -39,7 +42,7 @@ function inPostgreSQL(connectionString) {
   }
 
   return (request, response) =>
-    (request.method === 'POST' ? increment : read)(request.url.slice(PREFIX.length)).then(
+    (request.method === 'POST' ? increment : read)(keyOf(request)).then(
       (count) => response.end(String(count)),
       (error) => response.writeHead(500).end(error.message),
     );

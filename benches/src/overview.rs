@@ -21,17 +21,17 @@ const COMPARISONS: [(&str, &str, &str); 10] = [
     ),
     (
         "How many from a Node program behind the sidecar?",
-        "Node, `state=inline`, 64 clients, 1,000 keys",
+        "Node, default settings, 64 clients, 1,000 keys",
         "a locked row in PostgreSQL",
     ),
     (
         "How many from that program to a single key?",
-        "Node, `state=inline`, 64 clients, one key",
+        "Node, default settings, 64 clients, one key",
         "a locked row in PostgreSQL",
     ),
     (
         "How many from that program with a single client?",
-        "Node, `state=inline`, 1 client, 1,000 keys",
+        "Node, default settings, 1 client, 1,000 keys",
         "a locked row in PostgreSQL",
     ),
     (

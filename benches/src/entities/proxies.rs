@@ -199,7 +199,7 @@ impl Servers {
 pub(crate) async fn run_node(bench: &mut Bench) -> Result<(), Failure> {
     bench.group_of_rates("A Node program");
     if !bench
-        .wants("Node, `state=inline`, `state=pipelined`, 64 clients, 1 client, 1,000 keys, one key")
+        .wants("Node, default settings, `state=inline`, `state=pipelined`, 64 clients, 1 client, 1,000 keys, one key")
     {
         return Ok(());
     }
@@ -218,7 +218,11 @@ pub(crate) async fn run_node(bench: &mut Bench) -> Result<(), Failure> {
         Servers::counters(3, None).await?,
     );
     rival.warm_up(bench).await?;
-    for delivery in ["inline", "pipelined"] {
+    for (delivery, setting) in [
+        ("url", "default settings"),
+        ("inline", "`state=inline`"),
+        ("pipelined", "`state=pipelined`"),
+    ] {
         let folder = Folder::new(delivery)?;
         let proxies = Servers::proxies(bench, &folder, &programs.addrs, delivery).await?;
         until(async || proxies.check_total().await).await?;
@@ -232,7 +236,7 @@ pub(crate) async fn run_node(bench: &mut Bench) -> Result<(), Failure> {
             let theirs = async || rival.increment(clients, keys, TURN).await;
             bench
                 .compare(
-                    format!("Node, `state={delivery}`, {load}"),
+                    format!("Node, {setting}, {load}"),
                     5,
                     ours,
                     "a locked row in PostgreSQL",
