@@ -249,6 +249,8 @@ funk::declare_mutants! {
     HalfImportedJobRuns = "half-imported-job-runs",
     /// A signal wakes a job only if its earlier code has waited for it (rule W16).
     NewSignalWakesNobody = "new-signal-wakes-nobody",
+    /// The import of a single line starts a job without its steps (rule W28).
+    LineStartsJobEarly = "line-starts-job-early",
     /// The version under which a job began is not stored (rule W16).
     JobVersionForgotten = "job-version-forgotten",
     /// A planned move does not wait for running steps (rule W17).

@@ -17,6 +17,8 @@ use crate::api::client::EntityClient;
 use crate::format::head::{Collection, Head, Terms};
 use crate::format::index::{EXPLICIT, LISTING};
 use crate::format::record::{BYTES_VERSION, Content, RecordKey, State, Timer};
+use crate::format::steps::{job_of, map_of};
+use crate::mutants::{Mutant, mutated};
 use crate::operator::import::check_expiry;
 use crate::operator::parts::{Address, ExportedPart};
 use crate::operator::repeats::ExportedRepeat;
@@ -419,7 +421,8 @@ impl EntityClient {
     /// # Errors
     ///
     /// If the owner has no such kind or cannot read the state, a limit is exceeded, or the store is unavailable. With
-    /// [`ErrorKind::Invalid`] also if the line has a [revision](Exported::revision), and the entity has changed since.
+    /// [`ErrorKind::Invalid`] also if the line has a [revision](Exported::revision), and the entity has changed since. Likewise if the
+    /// line has the stored steps of a job, or names steps that the entity lacks. Only `funk state import` can hold a job until it has them.
     pub async fn import(&self, entity: &Exported) -> Result<(), Error> {
         check_expiry(
             entity.expires,
@@ -428,8 +431,32 @@ impl EntityClient {
         if let Some(revision) = &entity.revision {
             return self.import_revised(entity, revision).await;
         }
-        self.send_import(&entity.record_key()?, entity.to_import()?)
-            .await
+        let (key, import) = (entity.record_key()?, entity.to_import()?);
+        if self.separates_steps(&key, &import).await? && !mutated(Mutant::LineStartsJobEarly) {
+            return Err(Error::invalid(format!(
+                "{key} has a job with stored steps, which would start without them; import its lines with `funk state import`"
+            )));
+        }
+        self.send_import(&key, import).await
+    }
+
+    /// Whether a job would run without all its steps if this line were imported alone (rule W28).
+    async fn separates_steps(&self, entity: &RecordKey, import: &Import) -> Result<bool, Error> {
+        let named = match import {
+            Import::Map { name, .. } => return Ok(job_of(name).is_some()),
+            Import::Entity(_, named) => named,
+            _ => return Ok(false),
+        };
+        let maps = named.jobs.keys().map(|job| map_of(job));
+        let maps = Vec::from_iter(maps.filter(|map| named.maps.contains_key(map)));
+        if maps.is_empty() {
+            return Ok(false);
+        }
+        let (kind, key) = entity.as_entity().unwrap_or_default();
+        let present = self.content(kind, &key).await?;
+        Ok(maps
+            .iter()
+            .any(|map| !present.head().maps.contains_key(map)))
     }
 
     pub(crate) async fn send_import(

@@ -224,6 +224,35 @@ fn w1_steps_keep_their_ids_through_failures_imports_and_restores() {
 }
 
 #[test]
+fn w28_a_single_line_starts_no_job_without_its_steps() {
+    simulate(async {
+        let world = World::with(rooms).await;
+        program(async |job| {
+            job.step("charge", async |id| outside(id, ()).await).await?;
+            job.sleep("pause", Duration::from_secs(600)).await?;
+            Ok(())
+        });
+        world.order().await;
+        world.await_job(|job| job.sleep.is_some()).await;
+        let lines: Vec<_> = world
+            .client
+            .export(shard_of("a"))
+            .try_collect()
+            .await
+            .unwrap();
+        // The entity still has its steps.
+        world.client.import(&lines[0]).await.unwrap();
+        world.change("a", async |mut room| room.delete()).await;
+        for line in &lines[..2] {
+            let error = world.client.import(line).await.unwrap_err().to_string();
+            assert!(error.contains("funk state import"), "{error}");
+        }
+        sleep(5_000).await;
+        assert_eq!(effects(1).await.len(), 1);
+    });
+}
+
+#[test]
 fn w1_a_job_that_is_restored_from_before_its_first_step_keeps_its_ids() {
     simulate(async {
         let world = World::with(rooms).await;
