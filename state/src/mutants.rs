@@ -123,6 +123,8 @@ funk::declare_mutants! {
     GrantOutlivesEntity = "grant-outlives-entity",
     /// A reader that was authorised for an empty key gets the log of whoever creates it (rule E24).
     VacantGrantCoversEntity = "vacant-grant-covers-entity",
+    /// A handler that has found its key empty authorises the entity that is created before it responds (rule E24).
+    EmptyReadCoversEntity = "empty-read-covers-entity",
     /// A subscription continues with its key's next entity (rule E24).
     SubscriptionOutlivesEntity = "subscription-outlives-entity",
     /// A stream or a tail lasts for ever unless the program limits it (rule E24a).
@@ -247,10 +249,10 @@ funk::declare_mutants! {
     ExpiryStopsLaterJobs = "expiry-stops-later-jobs",
     /// A job runs although an import has not written all its rows (rule W28).
     HalfImportedJobRuns = "half-imported-job-runs",
-    /// A signal wakes a job only if its earlier code has waited for it (rule W16).
-    NewSignalWakesNobody = "new-signal-wakes-nobody",
     /// The import of a single line starts a job without its steps (rule W28).
     LineStartsJobEarly = "line-starts-job-early",
+    /// A signal wakes a job only if its earlier code has waited for it (rule W16).
+    NewSignalWakesNobody = "new-signal-wakes-nobody",
     /// The version under which a job began is not stored (rule W16).
     JobVersionForgotten = "job-version-forgotten",
     /// A planned move does not wait for running steps (rule W17).

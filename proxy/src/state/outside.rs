@@ -105,7 +105,7 @@ impl Outside {
         let mut session = self.program.session(admission, guard);
         session.is_pipelined = is_pipelined;
         session.socket_guards = Some(self.program.socket_guards.clone());
-        let cursor = LogCursor::since(Some(session.seen)).to_string();
+        let cursor = LogCursor::since(Some(session.seen())).to_string();
         let cursor = cursor.try_into().expect("Base64 is valid in a header");
         let headers = [
             (LOCATION, session.url.header()),

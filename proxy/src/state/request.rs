@@ -272,7 +272,7 @@ impl Program {
             request.headers_mut().insert(super::KEY_HASH, hash);
         }
         let is_grpc = is_grpc(request.headers());
-        let begun = session.seen;
+        let begun = session.seen();
         let delivery: Delivery = request.extensions_mut().remove().unwrap_or_default();
         if delivery != Delivery::Url
             && let Some(value) = Box::pin(session.prefetch(delivery == Delivery::Pipelined)).await
@@ -287,7 +287,6 @@ impl Program {
             .serve_until(pin!(self.upstream.forward(request)))
             .await;
         session.upload = None;
-        begun.stamp(response.headers_mut());
         kinds::bind_follower(&mut response, session.kind());
         let upgraded = shard.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         let socket =
@@ -309,6 +308,10 @@ impl Program {
                 break;
             }
         }
+        // After those changes, because they may create the entity.
+        begun
+            .with_empty_key(session.seen().has_empty_key())
+            .stamp(response.headers_mut());
         Attempt {
             session,
             response,

@@ -94,6 +94,16 @@ impl Grant {
         }
     }
 
+    /// For a key that was empty at this point.
+    #[cfg(feature = "http")]
+    pub(crate) fn vacant(seen: Seen) -> Self {
+        Self {
+            log: None,
+            seen: Some(seen),
+            is_vacant: true,
+        }
+    }
+
     /// Whether the log that it was given for has been cleared.
     pub(crate) fn has_lost_log(&self, log: Option<CollectionId>) -> bool {
         self.log.is_some() && self.log != log

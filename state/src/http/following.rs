@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::respond;
 use crate::engine::durable::Seen;
-use crate::engine::grant::Grant;
+use crate::engine::grant::{Binding, Grant};
 use crate::format::head::Collection;
 use crate::format::record::{PROXY_KIND, RecordKey};
+use crate::mutants::{Mutant, mutated};
 use crate::shell::Shell;
 use crate::types::error::{Error, ErrorKind};
 use crate::types::limits::MAX_READER_AGE;
@@ -44,8 +45,10 @@ pub(crate) enum Stamp {
         log: Option<Collection>,
         grant: Grant,
     },
-    /// It may have been, so the client has to reconnect.
+    /// It may have been deleted, or another request has created it. So the client has to reconnect.
     Outdated,
+    /// Like `Begun`, for a program that has found the key empty, and has left it so.
+    BegunEmpty(Seen),
 }
 
 impl Stamp {
@@ -68,18 +71,50 @@ pub(crate) fn text(value: &HeaderValue) -> String {
 
 /// The point in a shard's history at which a program begins to handle a request.
 #[derive(Clone, Copy)]
-pub struct Begun(pub(crate) Seen, Time);
+pub struct Begun {
+    seen: Seen,
+    time: Time,
+    /// Whether the program has found the key empty, and has not created the entity itself.
+    is_empty: bool,
+}
 
 impl Begun {
     pub(crate) fn now(shell: &Shell, owned: OwnedShard) -> Self {
-        Self(shell.records.seen(owned), shell.node.environment().now())
+        Self {
+            seen: shell.records.seen(owned),
+            time: shell.node.environment().now(),
+            is_empty: false,
+        }
+    }
+
+    /// Notes whether the key is empty as the program knows it, with its own changes.
+    pub fn with_empty_key(self, is_empty: bool) -> Self {
+        let is_empty = is_empty && !mutated(Mutant::EmptyReadCoversEntity);
+        Self { is_empty, ..self }
+    }
+
+    /// Whether the program takes the key for empty.
+    pub fn has_empty_key(self) -> bool {
+        self.is_empty
+    }
+
+    /// Which entity the program's own read of a log stays with.
+    pub(crate) fn binding(self) -> Binding {
+        match self.is_empty {
+            true => Binding::Granted(Grant::vacant(self.seen)),
+            false => Binding::Since(self.seen),
+        }
     }
 
     /// Marks the program's response if it follows a log. Call it before the response is recorded, so that a replay has the mark too.
     pub fn stamp(self, headers: &mut HeaderMap) {
         if headers.contains_key(FOLLOW) {
-            Stamp::Begun(self.0).put(headers);
-            headers.insert(BEGUN_AT, self.1.0.into());
+            let stamp = match self.is_empty {
+                true => Stamp::BegunEmpty(self.seen),
+                false => Stamp::Begun(self.seen),
+            };
+            stamp.put(headers);
+            headers.insert(BEGUN_AT, self.time.0.into());
         }
     }
 }
@@ -97,14 +132,16 @@ pub(crate) async fn grant(
         return response;
     };
     let begun_at = headers.remove(BEGUN_AT);
-    let (Some(Stamp::Begun(begun)), true) = (Stamp::take(headers), status.is_success()) else {
-        return response;
+    let (begun, was_empty) = match Stamp::take(headers).filter(|_| status.is_success()) {
+        Some(Stamp::Begun(begun)) => (begun, false),
+        Some(Stamp::BegunEmpty(begun)) => (begun, true),
+        _ => return response,
     };
     let kind = headers.get(KIND).map_or(PROXY_KIND.to_owned(), text);
-    let stamp = match Box::pin(check(shell, owned, kind, key, &log, begun)).await {
+    let stamp = match Box::pin(check(shell, owned, kind, key, &log, begun, was_empty)).await {
         // A retry would get the same replay.
         Ok(Stamp::Outdated) if is_replay => {
-            let message = "the request has taken effect, but its entity may have been deleted since; follow the log with a new request";
+            let message = "the request has taken effect, but its entity may have been deleted or created since; follow the log with a new request";
             return respond(&Error::new(ErrorKind::ReplyLost, message), false);
         }
         Ok(stamp) => stamp,
@@ -140,13 +177,14 @@ async fn check(
     key: &[u8],
     log: &str,
     begun: Seen,
+    was_empty: bool,
 ) -> Result<Stamp, Error> {
     shell.kinds.by_name(&kind)?;
     let (content, life) = shell
         .records
         .snapshot_and_life(owned, &RecordKey::entity(&kind, key)?)
         .await?;
-    if life.is_deleted_since(begun) != Some(false) {
+    if life.is_deleted_since(begun) != Some(false) || (was_empty && content.exists()) {
         return Ok(Stamp::Outdated);
     }
     let log = content.head().logs.get(log).copied();

@@ -282,7 +282,9 @@ async fn serve(
                 .await
                 .map_err(|error| Error::invalid(format!("the application failed: {error}")))?;
             Execution::returned();
-            begun.stamp(response.headers_mut());
+            begun
+                .with_empty_key(Execution::leaves_key_empty())
+                .stamp(response.headers_mut());
             let response = response.map(at_once);
             Ok(Responded { response, caller })
         })

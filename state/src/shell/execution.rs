@@ -25,7 +25,7 @@ use super::transaction::draft::Draft;
 use super::transaction::{Commit, Receipt, Transaction};
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Due};
-use crate::format::record::RecordKey;
+use crate::format::record::{Content, RecordKey};
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
@@ -142,6 +142,8 @@ struct State {
     /// Whether the handler still has its `Entity`.
     is_lent: bool,
     keeps_changes: bool,
+    /// Whether the handler's last read has found no entity (rule E24).
+    has_found_key_empty: bool,
     /// Whether an error has become its response. Middleware may still replace that by a success.
     has_failed: bool,
     encode: Option<Encode>,
@@ -322,6 +324,20 @@ impl Execution {
         CURRENT.with(|current| lock(&current.state).has_returned = true);
     }
 
+    /// Whether the running handler has found no entity, and has not created one.
+    #[cfg(feature = "http")]
+    pub(crate) fn leaves_key_empty() -> bool {
+        CURRENT.with(|current| {
+            let state = lock(&current.state);
+            state.has_found_key_empty && state.encode.is_none()
+        })
+    }
+
+    /// The handler has read this content of its entity.
+    pub(crate) fn note_read(&self, content: &Content) {
+        lock(&self.state).has_found_key_empty = !content.exists();
+    }
+
     /// Locks and loads the request's entity, and passes it to `read`.
     pub(crate) async fn open<T>(
         &self,
@@ -343,6 +359,7 @@ impl Execution {
                 ));
             }
         };
+        self.note_read(&locks.entity.draft().content);
         let opened = read(locks.entity.lend()).map_err(|error| self.fail(error));
         let mut state = lock(&self.state);
         (state.locks, state.is_lent) = (Some(locks), opened.is_ok());

@@ -59,6 +59,7 @@ impl Session {
                 let snapshot = Box::pin(self.admission.entity.snapshot())
                     .await
                     .map_err(excuse)?;
+                self.seen = self.seen.with_empty_key(!snapshot.exists());
                 return Ok(match read {
                     Some(read) => Box::pin(collections::read(&snapshot, &read))
                         .await

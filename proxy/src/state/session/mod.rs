@@ -61,8 +61,8 @@ pub(super) struct Session {
     pub(super) socket_guards: Option<Arc<SocketGuards>>,
     /// Whether they may also read what is not durable yet.
     pub(super) is_pipelined: bool,
-    /// When the program has last seen its entity (rule E24).
-    pub(super) seen: Begun,
+    /// When the program has last read its entity (rule E24).
+    seen: Begun,
     is_outside: bool,
     /// Whether the replies to the present batch leave only after its commit, if at all.
     withholds_replies: bool,
@@ -195,7 +195,7 @@ impl Session {
             if shares_commits {
                 self.unsaved = Unsaved::under(&blob);
             }
-            self.seen = self.admission.entity.begin();
+            self.seen = self.admission.entity.begin().with_empty_key(!blob.exists());
             let until = self.environment.now() + self.lock_timeout;
             self.transaction = Transaction::Open(Box::new(blob), until);
         }
@@ -205,7 +205,17 @@ impl Session {
         }
     }
 
+    /// What the program knows of its entity, with the changes of the open transaction (rule E24).
+    pub(super) fn seen(&self) -> Begun {
+        match &self.transaction {
+            Transaction::Open(blob, _) => self.seen.with_empty_key(!blob.exists()),
+            _ => self.seen,
+        }
+    }
+
+    /// Ends the transaction for a commit.
     fn end(&mut self) -> Result<Option<Blob>, Fault> {
+        self.seen = self.seen();
         match std::mem::replace(&mut self.transaction, Transaction::Idle) {
             Transaction::Idle => Ok(None),
             Transaction::Open(blob, _) => Ok(Some(*blob)),

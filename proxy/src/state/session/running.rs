@@ -52,7 +52,7 @@ impl Session {
             Operation::Following(kind, key) => {
                 return Some(Ok(
                     match kind == *self.kind() && key == self.admission.entity.key() {
-                        true => Reply::Seen(self.seen),
+                        true => Reply::Seen(self.seen()),
                         false => Reply::Done,
                     },
                 ));

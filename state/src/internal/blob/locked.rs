@@ -79,6 +79,11 @@ impl Blob {
             .map(|state| state.data.clone())
     }
 
+    /// Whether the entity exists, with this transaction's changes.
+    pub fn exists(&self) -> bool {
+        self.content().exists()
+    }
+
     /// The entity's kind.
     pub fn kind(&self) -> &KindName {
         &self.entity.kind

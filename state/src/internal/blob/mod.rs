@@ -254,6 +254,11 @@ pub struct BlobSnapshot {
 }
 
 impl BlobSnapshot {
+    /// Whether the entity exists.
+    pub fn exists(&self) -> bool {
+        self.content.exists()
+    }
+
     /// The value.
     pub fn value(&self) -> Option<Bytes> {
         self.content.state.as_ref().map(|state| state.data.clone())

@@ -53,7 +53,7 @@ impl LogCursor {
     pub fn since(begun: Option<Begun>) -> Self {
         Self {
             after: None,
-            binding: begun.map_or(Binding::First, |begun| Binding::Since(begun.0)),
+            binding: begun.map_or(Binding::First, Begun::binding),
         }
     }
 

@@ -26,9 +26,24 @@ async fn follow(Path((_, how)): Path<(String, String)>, room: Snapshot<Room>) ->
     }
 }
 
+/// Leaves a second between its read and its response.
+async fn follow_late(room: Snapshot<Room>) -> Follow {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    POSTS.follow(&room)
+}
+
+async fn create_and_follow(mut room: Entity<Room>) -> Follow {
+    let follow = POSTS.follow(&room);
+    POSTS.append(&mut room, &7);
+    follow
+}
+
 /// Serves on all nodes, and returns the service of one that does not own the room "a".
 fn serve(world: &World) -> Sharded {
-    let routes = axum::Router::new().route("/{room}/{how}", axum::routing::get(follow));
+    let routes = axum::Router::new()
+        .route("/{room}/late", axum::routing::get(follow_late))
+        .route("/{room}/create", axum::routing::get(create_and_follow))
+        .route("/{room}/{how}", axum::routing::get(follow));
     let serve = |node: &crate::world::Node| {
         let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
         node.entities.behind(layer, routes.clone())
@@ -156,6 +171,23 @@ fn e24_a_reader_of_an_empty_key_is_authorised_again_for_its_entity() {
         for (reader, expected) in readers.iter_mut().zip([ended, ended, Ok(0), Ok(0)]) {
             assert_eq!(next_post(reader).await, Some(expected));
         }
+    });
+}
+
+#[test]
+fn e24_an_entity_that_is_created_during_the_handler_is_not_authorised() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        let mut browser = Browser::open(&service, "/b/create").await;
+        assert_eq!(browser.read().await, "7");
+
+        let (mut browser, _) = tokio::join!(Browser::open(&service, "/a/late"), async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            world.post("a", 0..2).await
+        });
+        assert_eq!(browser.read().await, "end");
+        browser.reconnect().await;
+        assert_eq!(browser.read().await, "0 1");
     });
 }
 

@@ -43,6 +43,15 @@ fn e24_the_next_entity_of_a_key_needs_a_new_authorisation() {
     respond_with(&mut handler, 200, "funk-follow: l");
     assert!(!client.read_to(END).unwrap().contains("secret"));
 
+    // The room is created after the program has found none, and before it responds.
+    let (mut client, mut handler) = proxy.call("GET /c/new", "");
+    handler.state("GET", "/snapshot").is(404, "");
+    request(&proxy, "new", &bob, 200);
+    let page = handler.state("GET", "/wait?key=new&log=l");
+    page.is(200, r#""created":true"#);
+    respond_with(&mut handler, 200, "funk-follow: l");
+    assert!(!client.read_to(END).unwrap().contains("secret"));
+
     // A recorded response is replayed without the program.
     let idempotency_key = "Idempotency-Key: a\r\n";
     let (mut client, mut handler) = proxy.call("POST /c/r", idempotency_key);
