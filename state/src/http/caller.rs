@@ -28,6 +28,7 @@ const CHANGING_NAMES: &[&str] = &[
     "grpc-accept-encoding",
     "host",
     "keep-alive",
+    "last-event-id",
     "newrelic",
     "pragma",
     "priority",

@@ -59,7 +59,13 @@ fn e24_the_next_entity_of_a_key_needs_a_new_authorisation() {
     respond_with(&mut handler, 200, "funk-follow: l");
     let repeat = || super::puppet::send(&proxy.http, "POST /c/r", idempotency_key, b"");
     client.read_to("data: mine\n\n").unwrap();
-    repeat().read_to("data: mine\n\n").unwrap();
+    let text = repeat().read_to("data: mine\n\n").unwrap();
+    request(&proxy, "r", &["POST /logs/l next"], 200);
+    let id = fields(&text, "id").pop().unwrap();
+    let headers = format!("{idempotency_key}Last-Event-ID: {id}\r\n");
+    let mut resumed = super::puppet::send(&proxy.http, "POST /c/r", &headers, b"");
+    let text = resumed.read_to("data: next\n\n").unwrap();
+    assert_eq!(fields(&text, "data"), ["next"]);
     request(&proxy, "r", &[&["DELETE"], &bob[..]].concat(), 200);
     repeat().read().is(409, "may have been deleted");
 }
