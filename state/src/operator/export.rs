@@ -434,7 +434,7 @@ impl EntityClient {
         let (key, import) = (entity.record_key()?, entity.to_import()?);
         if self.separates_steps(&key, &import).await? && !mutated(Mutant::LineStartsJobEarly) {
             return Err(Error::invalid(format!(
-                "{key} has a job with stored steps, which would start without them; import its lines with `funk state import`"
+                "{key} has a job with stored steps, which would start without them; import its lines with `funk state import FILE`"
             )));
         }
         self.send_import(&key, import).await
