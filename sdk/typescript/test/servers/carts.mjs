@@ -40,6 +40,8 @@ const actions = {
   find: async (cart, equal) => (await byCount.find({ equal })).entries.map(({ key }) => key),
   followPosts: (cart) => cart.follow('posts'),
   async broadcast(cart, key, length) {
+    // A tail of an empty key would end when the first post creates the entity.
+    await carts.transaction(key, (room) => room.set(0));
     const readers = Array.from({ length }, () => carts.tail(key, 'posts'));
     const deliver = (post) => Promise.all([...readers.map((reader) => reader.next()), carts.transaction(key, (room) => room.log('posts').append(post))]);
     await deliver('first');
