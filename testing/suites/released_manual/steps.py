@@ -29,6 +29,8 @@ STEPS = [
     Step(row="Write `.is_accepted()`", file="state/examples/orders.rs", old='"payment", &method).await?', new='"payment", &method).await?.is_accepted()'),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old="&name, &name).await?", new="&name, &name).await?.is_accepted()"),
     Step(row="Write `.is_accepted()`", file="cluster/examples/workflows.rs", old='"item", &name).await?', new='"item", &name).await?.is_accepted()'),
+    # The program provokes the error of two waits, which now needs equal names.
+    Step(row="Parallel waits with different names", file="cluster/examples/workflows.rs", old='wait_for::<String>("reject", DAY)', new='wait_for::<String>("approve", DAY)'),
     # The program imitates a deployment that removes a wait, and cannot raise its version meanwhile. So it keeps the wait.
     Step(
         row="When you rename, insert or remove a step or a wait",
