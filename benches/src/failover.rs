@@ -260,12 +260,14 @@ pub(crate) async fn run(bench: &mut Bench) -> Result<(), Failure> {
     bench.table(Table {
         title: "When a node dies or joins",
         about: "\
-Processes of the program, killed with SIGKILL and started again without their memory. \
-The first kill comes 0.6 s for each node after the cluster has formed. Each cell has the median and the worst. *Its \
-shards*: the longest wait of a request for a shard that moved. Each of a dead node's shards gets one at the kill, and \
-all are safe to repeat. *The others*: how long a request waited at most for any other shard, with one request each millisecond. \
-*The machine*: for how long a bare thread was not run meanwhile; 0 means less than 4 ms.",
-        head: &["nodes", "timing", "what happens", "times", "its shards", "the others", "the machine"],
+The nodes are processes of `funk`. One is killed with SIGKILL, and starts again with no stored data. \
+Before the first kill, the cluster runs for 0.6 s per node. Each cell has the median and the worst of all trials.
+
+- *Moved shards* is the longest wait of a request for a shard that has moved. At a kill, each shard of the dead node gets \
+one request, which is safe to repeat.
+- *Other shards* is the longest wait of a request for any other shard. These shards get one request each millisecond.
+- *Machine stall* is the longest time for which the machine did not run a thread of the benchmark. 0 means less than 4 ms.",
+        head: &["nodes", "timing", "what happens", "trials", "moved shards", "other shards", "machine stall"],
         rows,
     });
     match failed {
