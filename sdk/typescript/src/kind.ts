@@ -289,6 +289,7 @@ export class Kind<T = unknown> {
    *
    * Throws `LogEnded` when the entity is deleted, and `LogTrimmed` after a gap.
    * It also throws `LogEnded` within a minute, unless `recheck` approves the reader.
+   * `recheck` must also approve the reader before the first entry, because the key may have a new entity since your own check.
    */
   tail<V>(key: Key, log: string, { codec = json, ...options }: TailOptions & { codec?: Codec<V> } = {}): AsyncGenerator<Entry<V>> {
     return tail({ session: running.getStore(), kind: this.name, key: this.definition.checkKey(key), log, codec }, options);

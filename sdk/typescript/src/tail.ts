@@ -112,11 +112,11 @@ class Authorisation {
     return Math.max(0, Math.min(WAIT_SECONDS, Math.ceil(this.#expires - performance.now()) / 1000));
   }
 
-  /** The reader was authorised for a key without an entity, which says nothing about the entity that it has now. */
+  /** The reader may have been authorised for an empty key or an earlier entity, which says nothing about the present one. */
   async checkAnew(): Promise<void> {
     if (this.#expires === Infinity) return;
     this.#renew();
-    if (!(await this.recheck?.())) throw new LogEnded('the entity of this log was created after its reader was authorised; authorise the reader again');
+    if (!(await this.recheck?.())) throw new LogEnded('the entity of this log may be newer than the authorisation of its reader; authorise the reader again');
   }
 
   async check(): Promise<void> {
@@ -130,6 +130,8 @@ class Authorisation {
 export async function* tail<T>(source: Source<T>, { after, signal, onGap, recheck }: TailOptions, beforeWait?: () => void): AsyncGenerator<Entry<T>> {
   let cursor = firstCursor(source);
   const authorisation = new Authorisation(source.session, recheck);
+  // Rule E24: a tail by key does not know which entity the program has checked.
+  const needsFirstRecheck = recheck && !beforeWait;
   for (let isFirst = true; !signal?.aborted; isFirst = false) {
     await authorisation.check();
     beforeWait?.();
@@ -138,7 +140,7 @@ export async function* tail<T>(source: Source<T>, { after, signal, onGap, rechec
       if (!signal?.aborted) throw error;
     });
     if (!page) return;
-    if (page.created) await authorisation.checkAnew();
+    if (page.created || (isFirst && needsFirstRecheck)) await authorisation.checkAnew();
     for (const entry of page.entries) {
       await authorisation.check();
       yield entry;

@@ -205,7 +205,12 @@ test('the reader of an empty key is authorised again when the key gets an entity
 test('a tail ends unless its reader is authorised again', async () => {
   for (const entry of 'abcd') await post('/cart/rechecked/record', entry);
   assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked' }), ['a', 'LogEnded']);
-  assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked', answers: [true, true, false] }), ['a', 'b', 'c', 'LogEnded']);
+  assert.deepEqual(await post('/keyless/readSlowly', { key: 'rechecked', answers: [true, true, true, false] }), ['a', 'b', 'c', 'LogEnded']);
+});
+
+test('a tail by key rechecks its reader before the first entry', async () => {
+  await post('/cart/foreign/record', 'a');
+  assert.deepEqual(await post('/keyless/readSlowly', { key: 'foreign', answers: [false] }), ['LogEnded']);
 });
 
 test('tail and wait report a gap', async () => {
