@@ -533,6 +533,8 @@ impl<T: EntityState> Drop for Entity<T> {
             return self.execution.give_back(Some(Box::new(panicked)));
         }
         let encode = self.is_changed.then(|| -> Encode {
+            self.execution
+                .note_existence(self.is_state_changed || self.draft.content.exists());
             let value = self
                 .is_state_changed
                 .then(|| std::mem::take(&mut self.value));

@@ -55,7 +55,7 @@ impl<T: EntityState> Snapshot<T> {
         let snapshot = Self::of(&execution.shell, &execution.request, None)
             .await
             .map_err(|error| execution.fail(error))?;
-        execution.note_read(&snapshot.content);
+        execution.note_existence(snapshot.content.exists());
         Ok(Self {
             observer: Some(execution),
             ..snapshot

@@ -25,7 +25,7 @@ use super::transaction::draft::Draft;
 use super::transaction::{Commit, Receipt, Transaction};
 use crate::engine::inbox::Duty;
 use crate::engine::{Abort, Access, Due};
-use crate::format::record::{Content, RecordKey};
+use crate::format::record::RecordKey;
 use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Context, Error, ErrorKind};
 use crate::types::limits::MAX_CALL_DEPTH;
@@ -142,8 +142,8 @@ struct State {
     /// Whether the handler still has its `Entity`.
     is_lent: bool,
     keeps_changes: bool,
-    /// Whether the handler's last read has found no entity (rule E24).
-    has_found_key_empty: bool,
+    /// Whether the key is empty as the handler knows it: after its last read, and with its own changes (rule E24).
+    is_key_empty: bool,
     /// Whether an error has become its response. Middleware may still replace that by a success.
     has_failed: bool,
     encode: Option<Encode>,
@@ -327,15 +327,12 @@ impl Execution {
     /// Whether the running handler has found no entity, and has not created one.
     #[cfg(feature = "http")]
     pub(crate) fn leaves_key_empty() -> bool {
-        CURRENT.with(|current| {
-            let state = lock(&current.state);
-            state.has_found_key_empty && state.encode.is_none()
-        })
+        CURRENT.with(|current| lock(&current.state).is_key_empty)
     }
 
-    /// The handler has read this content of its entity.
-    pub(crate) fn note_read(&self, content: &Content) {
-        lock(&self.state).has_found_key_empty = !content.exists();
+    /// Notes whether the entity exists, after the handler has read or changed it.
+    pub(crate) fn note_existence(&self, exists: bool) {
+        lock(&self.state).is_key_empty = !exists;
     }
 
     /// Locks and loads the request's entity, and passes it to `read`.
@@ -359,7 +356,7 @@ impl Execution {
                 ));
             }
         };
-        self.note_read(&locks.entity.draft().content);
+        self.note_existence(locks.entity.draft().content.exists());
         let opened = read(locks.entity.lend()).map_err(|error| self.fail(error));
         let mut state = lock(&self.state);
         (state.locks, state.is_lent) = (Some(locks), opened.is_ok());
