@@ -125,6 +125,8 @@ funk::declare_mutants! {
     VacantGrantCoversEntity = "vacant-grant-covers-entity",
     /// A handler that has found its key empty authorises the entity that is created before it responds (rule E24).
     EmptyReadCoversEntity = "empty-read-covers-entity",
+    /// A tail yields its first entry without a recheck, although the program has checked an earlier entity (rule E24).
+    TailTrustsEarlierCheck = "tail-trusts-earlier-check",
     /// A subscription continues with its key's next entity (rule E24).
     SubscriptionOutlivesEntity = "subscription-outlives-entity",
     /// A stream or a tail lasts for ever unless the program limits it (rule E24a).

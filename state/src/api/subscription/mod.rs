@@ -15,12 +15,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use funk::runtime::Environment;
 use futures_util::FutureExt;
-use futures_util::stream::{BoxStream, Stream, StreamExt, empty, unfold};
+use futures_util::stream::{BoxStream, Stream, StreamExt, empty, iter, unfold};
 
 use crate::api::client::EntityClient;
 use crate::api::collections::{Codec, Log};
 use crate::engine::grant::{Binding, Renewal};
 use crate::engine::window::Cursor;
+use crate::mutants::{Mutant, mutated};
 use crate::types::error::{Error, ErrorKind};
 use crate::types::position::{Entry, Position, Start};
 use feed::{Feed, LogName, Served};
@@ -49,10 +50,12 @@ pub struct Subscription<T> {
     environment: Environment,
     /// `None` if the program reads for itself, or the subscription has ended.
     authorisation: Option<Authorisation>,
+    /// Whether the next entry is the first, and has to wait for a recheck (rule E24).
+    needs_first_recheck: bool,
 }
 
 impl<T> Subscription<T> {
-    /// Asks whether the reader still has access, at least once a minute. Without this, a [tail](EntityClient::tail) ends at that time.
+    /// Asks whether the reader has access: before the first entry, and at least once a minute. Without this, a [tail](EntityClient::tail) ends at that time.
     ///
     /// If `has_access` returns `false`, the subscription ends with [`Cancelled`](ErrorKind::Cancelled). It yields nothing while it waits
     /// for the answer.
@@ -62,7 +65,14 @@ impl<T> Subscription<T> {
     {
         let recheck: Recheck = Box::new(move || has_access().boxed());
         self.authorisation = Some(Authorisation::new(self.environment.clone(), Some(recheck)));
+        self.needs_first_recheck = !mutated(Mutant::TailTrustsEarlierCheck);
         self
+    }
+
+    fn require_recheck(&mut self) {
+        if let Some(authorisation) = &mut self.authorisation {
+            authorisation.expire();
+        }
     }
 }
 
@@ -85,6 +95,14 @@ impl<T> Stream for Subscription<T> {
                 return Poll::Ready(Some(Err(Error::new(ErrorKind::Cancelled, message))));
             }
             return Poll::Ready(match ready!(self.rows.poll_next_unpin(context)) {
+                // The program may have admitted the reader to an earlier entity of this key.
+                Some(Ok(first @ Read::Entry(..))) if self.needs_first_recheck => {
+                    self.needs_first_recheck = false;
+                    let rest = std::mem::replace(&mut self.rows, empty().boxed());
+                    self.rows = iter([Ok(first)]).chain(rest).boxed();
+                    self.require_recheck();
+                    continue;
+                }
                 Some(Ok(Read::Entry(position, row))) => {
                     let value = self.codec.decode(&row);
                     Some(value.map(|value| Entry { position, value }))
@@ -94,9 +112,7 @@ impl<T> Stream for Subscription<T> {
                     Some(Err(Error::new(ErrorKind::Trimmed, message)))
                 }
                 Some(Ok(Read::Created)) => {
-                    if let Some(authorisation) = &mut self.authorisation {
-                        authorisation.expire();
-                    }
+                    self.require_recheck();
                     continue;
                 }
                 Some(Err(error)) => Some(Err(error)),
@@ -178,6 +194,7 @@ impl EntityClient {
             codec: log.codec,
             environment: self.environment(),
             authorisation: None,
+            needs_first_recheck: false,
         }
     }
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Path;
+use axum::http::Request;
 use funk_http::{Body, ShardLayer, Sharded, key};
 use funk_state::backup::IfNotEmpty;
 use funk_state::{ErrorKind, Follow, Start, Subscription};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use http_body_util::BodyExt;
+use tower::ServiceExt;
 
 use super::subscriptions::open;
 use super::*;
@@ -38,11 +40,18 @@ async fn create_and_follow(mut room: Entity<Room>) -> Follow {
     follow
 }
 
+/// Makes a change that creates no entity.
+async fn cancel_and_follow(mut room: Entity<Room>) -> Follow {
+    room.cancel_timer("close");
+    POSTS.follow(&room)
+}
+
 /// Serves on all nodes, and returns the service of one that does not own the room "a".
 fn serve(world: &World) -> Sharded {
     let routes = axum::Router::new()
         .route("/{room}/late", axum::routing::get(follow_late))
-        .route("/{room}/create", axum::routing::get(create_and_follow))
+        .route("/{room}/create", axum::routing::any(create_and_follow))
+        .route("/{room}/cancel", axum::routing::post(cancel_and_follow))
         .route("/{room}/{how}", axum::routing::get(follow));
     let serve = |node: &crate::world::Node| {
         let layer = ShardLayer::new(node.cluster.clone(), key::path_segment(0));
@@ -192,6 +201,38 @@ fn e24_an_entity_that_is_created_during_the_handler_is_not_authorised() {
 }
 
 #[test]
+fn e24_a_replay_covers_only_an_entity_that_its_handler_has_created() {
+    on_both_stores(async |world| {
+        let service = serve(&world);
+        for (key, route, expected) in [("b", "create", 200), ("a", "cancel", 409)] {
+            let mut statuses = Vec::new();
+            for _ in 0..2 {
+                let request = Request::post(format!("/{key}/{route}"))
+                    .header("accept", "text/event-stream")
+                    .header("idempotency-key", "once");
+                let request = request.body(Body::default()).unwrap();
+                let Ok(response) = service.clone().oneshot(request).await;
+                statuses.push(response.status().as_u16());
+                world.post(key, 0..2).await;
+            }
+            assert_eq!(statuses, [200, expected], "{route}");
+        }
+    });
+}
+
+#[test]
+fn e24_a_tail_rechecks_before_its_first_entry() {
+    on_both_stores(async |world| {
+        world.post("a", 0..1).await;
+        for (has_access, expected) in [(false, Err(ErrorKind::Cancelled)), (true, Ok(0))] {
+            let tail = node_client(&world).tail("room", "a", &POSTS, Start::First);
+            let mut posts = tail.recheck(move || std::future::ready(has_access));
+            assert_eq!(next_post(&mut posts).await, Some(expected));
+        }
+    });
+}
+
+#[test]
 fn e24_a_subscription_ends_with_its_entity() {
     on_both_stores(async |world| {
         for has_log in [false, true] {
@@ -295,7 +336,7 @@ fn e24a_a_reader_is_authorised_again_within_a_minute() {
 
         let begun = tokio::time::Instant::now();
         let tail = || world.client.tail("room", "a", &POSTS, Start::First);
-        let mut answers = [true, true, false].into_iter();
+        let mut answers = [true, true, true, false].into_iter();
         let rechecked = tail().recheck(move || std::future::ready(answers.next().unwrap()));
         for (posts, minutes) in [(tail(), 1), (rechecked, 3)] {
             let read = posts.map(|post| post.map(|post| post.value).map_err(|error| error.kind()));
