@@ -131,7 +131,7 @@ export async function* tail<T>(source: Source<T>, { after, signal, onGap, rechec
   let cursor = firstCursor(source);
   const authorisation = new Authorisation(source.session, recheck);
   // Rule E24: a tail by key does not know which entity the program has checked.
-  const needsFirstRecheck = recheck && !beforeWait;
+  let needsFirstRecheck = recheck !== undefined && !beforeWait;
   for (let isFirst = true; !signal?.aborted; isFirst = false) {
     await authorisation.check();
     beforeWait?.();
@@ -140,7 +140,11 @@ export async function* tail<T>(source: Source<T>, { after, signal, onGap, rechec
       if (!signal?.aborted) throw error;
     });
     if (!page) return;
-    if (page.created || (isFirst && needsFirstRecheck)) await authorisation.checkAnew();
+    // An empty page does not prove that the reader is bound to an entity yet.
+    if (page.created || (needsFirstRecheck && page.entries.length > 0)) {
+      needsFirstRecheck = false;
+      await authorisation.checkAnew();
+    }
     for (const entry of page.entries) {
       await authorisation.check();
       yield entry;
