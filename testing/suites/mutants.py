@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .arguments import parser_of
-from .project import ROOT, TARGET
+from .project import ROOT, TARGET, files
 
 TABLE = ROOT / ".ci/mutants.txt"
 # The files that declare the faults which the simulator has, and all such files.
@@ -57,14 +57,18 @@ class Row(NamedTuple):
         return (target, name) if self.kind == "test" else None
 
 
-def declared(files: Iterable[str]) -> list[str]:
-    source = "".join((ROOT / file).read_text() for file in files)
-    return re.findall(r'^\s*\w+\s*=\s*"([^"]+)",', source, re.MULTILINE)
+def find_in(sources: Iterable[str], pattern: str) -> list[str]:
+    return re.findall(pattern, "".join((ROOT / source).read_text(encoding="utf-8") for source in sources), re.MULTILINE)
+
+
+def declared(sources: Iterable[str]) -> list[str]:
+    return find_in(sources, r'^\s*\w+\s*=\s*"([^"]+)",')
 
 
 def read_table() -> dict[str, Row]:
-    """The rows by fault. Exits unless there is exactly one for each fault."""
+    """The rows by fault. Exits unless there is exactly one for each fault, and each test that a row names exists."""
     faults = declared(DECLARATIONS)
+    functions = set(find_in(files("*.rs"), r"fn (\w+)"))
     rows: dict[str, Row] = {}
     problems: list[str] = []
     for number, line in enumerate(TABLE.read_text().splitlines(), 1):
@@ -77,6 +81,8 @@ def read_table() -> dict[str, Row]:
             problems.append(f"line {number} repeats {row.fault}")
         elif row.fault not in faults:
             problems.append(f"line {number}: no crate declares the fault {row.fault}")
+        elif (test := row.test()) and test[1].rpartition("::")[2] not in functions:
+            problems.append(f"line {number}: there is no test {test[1]}; name the test that catches {row.fault}")
         rows[row.fault] = row
     problems += [f"add a line that says what catches {fault}" for fault in faults if fault not in rows]
     if problems or not rows:
@@ -222,7 +228,7 @@ def run_test(target: str, name: str) -> None:
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("faults", nargs="*", metavar="FAULT", help="check only these (default: all)")
-    parser.add_argument("--check-table", action="store_true", help="only check that each fault has a line; builds nothing")
+    parser.add_argument("--check-table", action="store_true", help="only check that each fault has a line, and that its test exists; builds nothing")
     parser.add_argument("--build-program", action="store_true", help="only build target/mutants/debug/funk, which has the faults")
     parser.add_argument("--test", nargs=2, metavar=("PACKAGE/TARGET", "NAME"), help="only run this test, which switches faults on itself")
     parser.add_argument("--update", action="store_true", help="write seeds that had to be searched into the table")
