@@ -12,6 +12,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::{try_join, try_join_all};
 use tokio::time::Instant;
 
+use super::positions::version_2;
 use super::steps::{EFFECTS, HOUR, effect, outside, program};
 use super::workflows::{SECOND, fail};
 use super::*;
@@ -353,13 +354,21 @@ fn w19_a_backlog_runs_under_the_lower_numbers_of_a_new_program() {
 #[test]
 fn w19_a_job_whose_new_code_runs_another_step_first_gives_up_its_place() {
     simulate(async {
-        let world = World::with(rooms).await;
+        let mut world = World::with(rooms).await;
         program(async |job| send(&job, "send", ONE).await);
         world.queue(&["a", "a2"]).await;
         sleep(1_000).await;
-        holder(async |job| job.step("new", |_| pending::<Result<(), BoxError>>()).await);
+        // Under the same version the attempt would fail (W26), which frees its place anyway.
+        world.restart_with(version_2).await;
+        holder(async |job| {
+            let action = |_| {
+                effect("new");
+                pending::<Result<(), BoxError>>()
+            };
+            job.step("new", action).await
+        });
         world.client.reset_limit("mail").await.unwrap();
-        assert_eq!(sent(1).await, ["a2"]);
+        assert_eq!(sent(2).await, ["new", "a2"]);
     });
 }
 

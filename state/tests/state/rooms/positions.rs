@@ -25,7 +25,7 @@ pub(super) fn is_first(what: &str) -> bool {
     EFFECTS.with_borrow(|all| all.iter().filter(|own| *own == what).count() == 1)
 }
 
-fn version_2() -> EntitiesBuilder {
+pub(super) fn version_2() -> EntitiesBuilder {
     Entities::builder().kind(kind().job("order", order).job_version("order", 2))
 }
 
