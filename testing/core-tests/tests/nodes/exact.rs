@@ -416,11 +416,13 @@ fn c5_a_new_leader_is_asked_for_a_fence_at_once() {
         let (world, link, key) = with_an_open_write(12).await;
         let owner = &world.node(4).cluster;
         let ask = |ms| owner.call(get(&key).deadline(Duration::from_millis(ms)));
-        // By then a fence has just been sent that may take as long again.
-        ask(4_000).await.expect_err("no fence is answered");
+        // By then a fence has just been sent that may take 1 s. After a longer stall the owner would give its shards up (rule M26).
+        ask(800).await.expect_err("no fence is answered");
         link.set(Fate::Answered);
         world.nodes[&world.leader()].cluster.step_down();
-        assert_eq!(ask(1_000).await.unwrap().body, "1");
+        assert_eq!(ask(300).await.unwrap().body, "1");
+        let shard = owner.shard_of(key.as_bytes()).unwrap();
+        assert_eq!(owner.shard_map().owner(shard), Some(owner.instance()));
     });
 }
 
